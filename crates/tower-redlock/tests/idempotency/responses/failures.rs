@@ -1,20 +1,23 @@
 //! A handler that fails without having called `begin_work`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path;
-use axum::response::IntoResponse;
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use http::StatusCode;
+use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, Log, eventually, own_process};
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::service::Routes;
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
-use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, key};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 use tracing::Level;
 
 use crate::support::{problem, text};
@@ -97,9 +100,9 @@ async fn each_kind_of_failed_ensure_leaves_the_request_unfinished() {
     });
     let of_scope =
         post(async |scope: LockScope| scope.ensure(TOO_LONG).map_err(|_| StatusCode::CONFLICT));
-    let of_lease = post(async |scope: LockScope| {
-        scope.leases()[0].ensure(TOO_LONG).map_err(tower_redlock::Rejection::from)
-    });
+    // A lease knows no request, so its error counts only as a 5xx.
+    let of_lease =
+        post(async |scope: LockScope| scope.leases()[0].ensure(TOO_LONG).map_err(Rejection::from));
     let lock = || RedlockLayer::new(Redlock::in_memory(), key::path());
 
     for (number, route) in [of_argument, of_scope, of_lease].into_iter().enumerate() {
@@ -115,10 +118,38 @@ async fn each_kind_of_failed_ensure_leaves_the_request_unfinished() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outage_at_the_second_lock_leaves_the_request_unfinished_whatever_its_status() {
+    let as_grpc: fn(Rejection) -> Response = |rejection| rejection.into_response();
+    let as_conflict: fn(Rejection) -> Response = |_| StatusCode::CONFLICT.into_response();
+
+    for (content_type, answer) in [("application/grpc", as_grpc), ("text/plain", as_conflict)] {
+        for is_outage in [true, false] {
+            let cluster = Arc::new(Cluster::new(1));
+            let redlock = cluster.redlock();
+            let _busy = redlock.lock("ledger").await.unwrap();
+            let lock = RedlockLayer::scope_only(cluster.redlock());
+            let pay = async move |scope: LockScope| {
+                scope.lock("account").await.unwrap();
+                if is_outage {
+                    cluster.server(0).pause();
+                }
+                answer(scope.lock("ledger").await.unwrap_err())
+            };
+            let layer = once(&Store::default());
+            let app = Router::new().route("/", post(pay)).layer(lock).layer(layer.clone());
+
+            send(&app, keyed("k").header("content-type", content_type), "").await;
+
+            assert_eq!(unfinished(&layer).await, usize::from(is_outage), "{content_type}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_503_of_an_inner_layer_leaves_nothing_to_settle() {
     let closed = Redlock::in_memory();
     closed.shutdown(Duration::ZERO).await;
-    let own_error = |_: &tower_redlock::Rejection| StatusCode::BAD_GATEWAY.into_response();
+    let own_error = |_: &Rejection| StatusCode::BAD_GATEWAY.into_response();
     let lock = RedlockLayer::new(closed, key::path());
 
     for (lock, status) in [(lock.clone(), 503), (lock.on_rejection(own_error), 502)] {
@@ -164,6 +195,38 @@ async fn a_method_that_passes_on_the_unimplemented_of_another_service_stays_unfi
     send(&app, keyed("k").header("content-type", "application/grpc"), "").await;
 
     assert_eq!(unfinished(&layer).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_method_that_fails_at_another_backend_stays_unfinished() {
+    let unknown = post(async || Status::unimplemented("").into_http::<axum::body::Body>());
+    let forward = async |_: Response| {
+        sleep(Duration::from_millis(10)).await; // the other backend charges
+        Status::unavailable("").into_http::<axum::body::Body>()
+    };
+    let lock = RedlockLayer::new(Redlock::in_memory(), key::path());
+    let layer = once(&Store::default());
+    let routes = Router::new().route("/", unknown).layer(lock);
+    let app = routes.layer(map_response(forward)).layer(layer.clone());
+
+    send(&app, keyed("k").header("content-type", "application/grpc"), "").await;
+
+    assert_eq!(unfinished(&layer).await, 1);
+}
+
+#[tokio::test]
+async fn each_failure_that_is_stored_has_a_warning_with_its_id() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = Work::ungated().app(once(&Store::default()).on_unfinished(Unfinished::Rerun));
+
+    for (key, status) in [("a", 500), ("b", 502), ("declined", 402)] {
+        send(&app, keyed(key).header("answer", status), "").await;
+    }
+
+    let warnings = log.lines("a server error is stored");
+    assert_eq!(warnings.len(), 2);
+    assert!(warnings.iter().all(|warning| warning.contains(" id=")), "{warnings:?}");
 }
 
 #[tokio::test(start_paused = true)]
