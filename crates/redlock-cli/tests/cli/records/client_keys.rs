@@ -15,14 +15,14 @@ const GUIDE: &str = include_str!("../../../../tower-redlock/src/guide/interrupte
 const UUID: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 
 /// Returns the guide's block of shell commands that contains this text.
-fn printed(text: &str) -> &'static str {
+pub(super) fn printed(text: &str) -> &'static str {
     let blocks = GUIDE.split("```sh\n").skip(1);
     let mut commands = blocks.map(|block| block.split_once("```").unwrap().0);
     commands.find(|commands| commands.contains(text)).expect("the commands in the guide")
 }
 
 /// Runs the commands with the settings of the shop, in a folder that has its log.
-async fn in_shell(commands: &str, shop: &Shop, log: &Log) -> Ended {
+pub(super) async fn in_shell(commands: &str, shop: &Shop, log: &Log) -> Ended {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("service.log"), log.text()).unwrap();
     let program = r#"redlock() { "$PROGRAM" --server-deadline 4s "$@"; }"#;
