@@ -40,6 +40,10 @@
 //!   its lease is valid, and runs twice within its hold only after a loss of data.
 //! - [`late`] checks that a connection that has missed a deadline can be used again without a
 //!   second holder or a key that stays locked, even if its server was flushed or replaced.
+//! - [`aliases`] checks that a lock with an alias excludes a lock of either of its keys, and that
+//!   their tokens grow, even if the two keys share a counter.
+//! - [`lists`] checks that lists with and without aliases never wait for each other, and that a
+//!   writer excludes an ordinary lock, readers, and the writers of version 0.3.0.
 //! - [`settings`] checks that two services with different lists of servers never both get a lock.
 //! - [`resharding`] checks that a key that moves to another group has one holder and growing
 //!   tokens, while processes with the old, the new and both configurations use it. [`stages`] adds
@@ -53,6 +57,7 @@
     clippy::exhaustive_structs
 )]
 
+pub mod aliases;
 pub mod cases;
 pub mod clients;
 pub mod clocks;
@@ -64,6 +69,7 @@ pub mod holds;
 pub mod late;
 pub mod lease;
 pub mod lifetimes;
+pub mod lists;
 pub mod marks;
 pub mod mutant;
 pub mod names;
