@@ -20,12 +20,16 @@ const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
 /// The end of the token with which a writer holds the writer key.
 const WRITER_MARK: &str = "ff2000";
 
+/// The first random digits of the token of a lock with an alias.
+const ALIAS_MARK: &str = "ff3a5";
+
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
 ///
 /// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every
-/// attempt. For a permit, a reader or a writer, 24 of these bits name its slot or role instead. Any
-/// process that has the token can extend and release the lock, which is how a lock is handed off to
-/// another process. Because the token is thus a secret, `Debug` hides its random half.
+/// attempt. For a permit, a reader or a writer, 24 of these bits name its slot or role instead, and
+/// 20 mark a key with an [alias](super::locks::IntoKey#aliases). Any process that has the token can
+/// extend and release the lock, which is how a lock is handed off to another process. Because the
+/// token is thus a secret, `Debug` hides its random half.
 ///
 /// ```
 /// use redlock_core::locks::Token;
@@ -70,6 +74,19 @@ impl Token {
     /// that the writer gets them.
     pub(crate) fn of_writer(self) -> Self {
         self.ending_in(WRITER_MARK)
+    }
+
+    /// Marks the token as one that is stored under a key and its alias. A lock of version 0.3.0 has
+    /// only one of the two keys, so the mark tells a missing key from a lost one.
+    pub(crate) fn of_alias(self) -> Self {
+        let label = self.label();
+        let kept = self.0.get(label.len() + 1 + ALIAS_MARK.len()..).unwrap_or_default();
+        Self(format!("{label}:{ALIAS_MARK}{kept}").into())
+    }
+
+    /// Whether the token has the mark of an alias. One random token in a million has it by chance.
+    pub(crate) fn is_of_alias(&self) -> bool {
+        self.0.split_once(':').is_some_and(|(_, digits)| digits.starts_with(ALIAS_MARK))
     }
 
     fn ending_in(self, six_digits: impl fmt::Display) -> Self {

@@ -21,8 +21,8 @@ use crate::unnoticed_losses::WARNING;
 /// The standby begins after half of this time, and has the other half to succeed.
 const TTL: Duration = Duration::from_secs(14);
 
-/// Holds a lock, runs `before`, and blocks the runtime of the lock until `meanwhile` has ended. The
-/// lock has to survive.
+/// Holds two locks, runs `before`, and blocks their runtime until `meanwhile` has ended. The locks
+/// have to survive.
 fn blocks(
     before: impl AsyncFnOnce(&RedisServer),
     meanwhile: impl AsyncFnOnce(&RedisServer) + Send,
@@ -37,19 +37,24 @@ fn blocks(
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
         let guard = redlock.lock("order").wait(HANG).await.unwrap();
+        let with_alias = redlock.lock("order 42").wait(HANG).await.unwrap();
         before(&server).await;
         thread::scope(|scope| {
             scope.spawn(|| {
                 servers.block_on(async {
-                    let valid_until = guard.valid_until();
+                    let valid_until = with_alias.valid_until();
                     meanwhile(&server).await;
-                    let is_renewed = async || guard.valid_until() > valid_until + TTL / 8;
-                    eventually(HANG, "a confirmed renewal", is_renewed).await;
+                    for guard in [&guard, &with_alias] {
+                        let is_renewed = async || guard.valid_until() > valid_until + TTL / 8;
+                        eventually(HANG, "a confirmed renewal", is_renewed).await;
+                    }
                 });
             });
         });
-        assert!(!guard.is_lost());
-        guard.release().await;
+        for guard in [guard, with_alias] {
+            assert!(!guard.is_lost());
+            guard.release().await;
+        }
     });
 }
 

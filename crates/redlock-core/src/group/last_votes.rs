@@ -45,7 +45,8 @@ impl Group {
         decision: impl Future<Output = T>,
     ) -> T {
         let time_out = |server: usize| async move {
-            pass(self.nodes[server].time_to_answer(&round.request.key)).await;
+            let key = self.key_on(server, &round.request.key);
+            pass(self.nodes[server].time_to_answer(key)).await;
             round.answer(server, ServerAnswer::TimedOut);
         };
         let timeouts = async {

@@ -1,6 +1,8 @@
-//! The servers that vote on a key: one group, or two while the key moves from one to the other.
+//! The servers that vote on a lock: one group, and more for an alias or during a resharding.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
+
+use std::mem::replace;
 
 /// The smallest number of servers that is more than half. Any two majorities have a server in
 /// common.
@@ -8,41 +10,74 @@ pub(crate) const fn majority(servers: usize) -> usize {
     servers / 2 + 1
 }
 
-/// The number of servers that vote on a key, by group.
+/// The most groups that vote on one lock: two for a key that moves, and two for its alias.
+pub(crate) const MAX_GROUPS: usize = 4;
+
+/// The number of servers that vote on a lock, by group. A majority of each group has to agree.
 ///
-/// While a key moves to another group, a majority of each group has to agree. Processes that know
-/// only one of the groups then can't lock the key at the same time.
+/// While a key moves to another group, both groups vote on it. Processes that know only one of them
+/// then can't lock the key at the same time. The groups of an alias follow those of its key, and
+/// count separately even if they have the same servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voters {
-    first: usize,
-    /// The number of servers in the second group. It is 0 unless the key moves to another group.
-    second: usize,
+    /// For each group, the number of its servers and those of all earlier groups.
+    ends: [u32; MAX_GROUPS],
+    groups: u8,
+    /// How many of the groups vote on the key, and not on its alias.
+    groups_of_key: u8,
 }
 
 impl Voters {
     /// The servers of two groups. Those of the first group have the smaller numbers.
     pub(crate) const fn of_both(first: usize, second: usize) -> Self {
-        Self { first, second }
+        let all = (first + second) as u32;
+        Self { ends: [first as u32, all, all, all], groups: 2, groups_of_key: 2 }
+    }
+
+    /// These servers for a key, and after them `of_alias` for its alias.
+    pub(crate) fn with_alias(self, of_alias: Self) -> Self {
+        let mut ends = self.ends;
+        for (end, alias_end) in ends.iter_mut().skip(self.groups.into()).zip(of_alias.ends) {
+            *end += alias_end;
+        }
+        let groups = self.groups + of_alias.groups;
+        Self { ends, groups, groups_of_key: self.groups }
     }
 
     pub(crate) const fn count(self) -> usize {
-        self.first + self.second
+        self.ends[MAX_GROUPS - 1] as usize
     }
 
     /// The number of servers in each group.
     pub(crate) fn groups(self) -> impl Iterator<Item = usize> {
-        let second = (self.second > 0).then_some(self.second);
-        std::iter::once(self.first).chain(second)
+        let ends = self.ends.into_iter().take(self.groups.into());
+        ends.scan(0, |start, end| Some((end - replace(start, end)) as usize))
     }
 
-    /// The group of a server: 0 or 1.
-    pub(crate) const fn group_of(self, server: usize) -> usize {
-        if server < self.first { 0 } else { 1 }
+    /// The number of groups that vote on the key, and not on its alias.
+    pub(crate) const fn groups_of_key(self) -> usize {
+        self.groups_of_key as usize
+    }
+
+    /// The index of the group of a server.
+    pub(crate) fn group_of(self, server: usize) -> usize {
+        let group = self.ends.iter().position(|end| server < *end as usize);
+        group.unwrap_or(MAX_GROUPS - 1)
+    }
+
+    pub(crate) fn votes_on_alias(self, server: usize) -> bool {
+        self.groups > self.groups_of_key && self.group_of(server) >= self.groups_of_key()
+    }
+
+    /// Whether one server alone votes on the key, and one on its alias.
+    pub(crate) fn are_single(self) -> bool {
+        let keys = if self.groups > self.groups_of_key { 2 } else { 1 };
+        self.count() == keys
     }
 
     /// Whether a majority of each group is among `servers`.
     pub(crate) fn have_majority(self, servers: impl IntoIterator<Item = usize>) -> bool {
-        let mut counts = [0; 2];
+        let mut counts = [0; MAX_GROUPS];
         for server in servers {
             counts[self.group_of(server)] += 1;
         }
@@ -52,7 +87,7 @@ impl Voters {
 
 impl From<usize> for Voters {
     fn from(servers: usize) -> Self {
-        Self { first: servers, second: 0 }
+        Self { ends: [servers as u32; MAX_GROUPS], groups: 1, groups_of_key: 1 }
     }
 }
 
@@ -70,5 +105,23 @@ mod tests {
         assert!(both.have_majority([0, 2, 3]));
         assert!(!both.have_majority([0, 1, 2]));
         assert!(!both.have_majority([0, 3]));
+    }
+
+    #[test]
+    fn the_groups_of_an_alias_follow_those_of_its_key() {
+        let one = Voters::from(1);
+        let moving = Voters::of_both(3, 5);
+
+        for (of_key, of_alias) in [(one, one), (one, moving), (moving, one), (moving, moving)] {
+            let voters = of_key.with_alias(of_alias);
+
+            assert!(voters.groups().eq(of_key.groups().chain(of_alias.groups())), "{voters:?}");
+            assert_eq!(voters.count(), of_key.count() + of_alias.count());
+            assert_eq!(voters.are_single(), voters.count() == 2);
+            for server in 0..voters.count() {
+                assert_eq!(voters.votes_on_alias(server), server >= of_key.count());
+            }
+        }
+        assert!(!Voters::of_both(1, 1).are_single());
     }
 }

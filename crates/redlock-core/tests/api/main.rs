@@ -1,6 +1,7 @@
 //! The public API without real servers, in virtual time.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod aliases;
 mod end_of_lease;
 mod extremes;
 mod fencing_tokens;

@@ -35,9 +35,9 @@ impl Groups {
         if self.0.is_empty() || access != Access::Exclusive {
             return None;
         }
-        let (first, others) = keys.split_first()?;
-        let name = config.group_of(first).ok()?;
-        if others.iter().any(|key| config.group_of(key).ok() != Some(name)) {
+        let name = config.group_of(keys.first()?).ok()?;
+        let aliases = keys.iter().filter_map(Key::alias);
+        if keys.iter().chain(aliases).any(|key| config.group_of(key).ok() != Some(name)) {
             return None;
         }
         self.0.get(name)

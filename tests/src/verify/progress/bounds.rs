@@ -69,7 +69,11 @@ impl Run {
 /// How long after the end of its wait a request was answered.
 fn lateness(call: &Call) -> Millis {
     // Without a `wait`, each key has the time of the retries in the queue, and again at its front.
-    let keys = if matches!(call.request.kind, Kind::Both | Kind::Write) { 2 } else { 1 };
+    let keys = match call.request.kind {
+        Kind::Write => 3,
+        Kind::Both => 2,
+        Kind::Lock(_) | Kind::Permit(_) | Kind::Read => 1,
+    };
     call.waited().saturating_sub(call.request.wait.unwrap_or(keys * 2 * RETRIES))
 }
 

@@ -3,14 +3,14 @@
 use fastrand::Rng;
 use redlock_core::config::WakeUp;
 
-use super::{Kind, Millis, Process, Request, Workload};
+use super::{Form, Kind, Millis, Process, Request, Workload};
 
 /// All requests arrive within this time.
 const LENGTH: Millis = 2_500;
 
 impl Workload {
     /// The workload of a seed. Consecutive seeds have ordinary locks, permits, and readers with
-    /// writers.
+    /// writers. In every second seed, the keys have names with an alias.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
@@ -33,7 +33,12 @@ impl Workload {
         let mut requests = Vec::new();
         for kind in kinds.into_iter().cycle().take(rng.usize(2..=6)) {
             let process = rng.usize(..processes.len());
-            requests.extend(traffic(rng, process, kind));
+            let form = match seed % 2 {
+                0 => Form::Plain,
+                _ => pick(rng, &[Form::Aliased, Form::Hashed]),
+            };
+            let traffic = traffic(rng, process, kind).into_iter();
+            requests.extend(traffic.map(|request| Request { form, ..request }));
         }
         Self { servers, minority_dies_at, processes, requests }
     }
@@ -43,7 +48,7 @@ impl Workload {
 fn traffic(rng: &mut Rng, process: usize, kind: Kind) -> Vec<Request> {
     let wait = (rng.u8(..6) > 0).then(|| pick(rng, &[0, 1, 14, 100, 1_000, 1_000, 5_000]));
     let hold = pick(rng, &[2, 10, 50, 200, 600]);
-    // A write takes 33 locks, so fewer of them keep a run short.
+    // A write takes 34 locks, so fewer of them keep a run short.
     let count = pick(rng, if kind == Kind::Write { &[1, 1, 3, 12] } else { &[3, 12, 60, 200] });
     let from = rng.u64(..LENGTH / 2);
     let cancels = rng.u8(..4) == 0;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use redlock_core::Redlock;
+use redlock_core::{Key, Redlock};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -49,10 +49,13 @@ impl Bursts {
     /// was granted.
     async fn request(&self, number: u64, mut rng: Rng) -> Option<Duration> {
         sleep(Duration::from_millis(number)).await;
-        let key = format!("seat:{number}");
+        // Every fourth name has an alias.
+        let separator = if number.is_multiple_of(4) { ' ' } else { ':' };
+        let key = format!("seat{separator}{number}");
+        let form = if rng.bool() { Key::try_from(&key).unwrap() } else { Key::hashed(&key) };
         let patience = if rng.u8(..6) == 0 { rng.u64(0..20) } else { 60_000 };
         let requested = Instant::now();
-        let locking = self.redlock.try_lock(key.as_str());
+        let locking = self.redlock.try_lock(form);
         let guard = timeout(Duration::from_millis(patience), locking).await.ok()?.ok()?;
         let time = requested.elapsed();
         let hold = self.world.checker.enter(&key, &guard);

@@ -1,5 +1,6 @@
 //! The keys on the servers, and the data of other programs beside them.
 
+mod aliases;
 mod deleted_keys;
 mod occupied_key_warnings;
 mod occupied_keys;

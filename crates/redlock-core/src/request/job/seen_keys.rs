@@ -37,7 +37,7 @@ impl<'c> Read<'c> {
     /// Returns `None` for a key on a single server, which can't hide a winner.
     pub(super) fn post(key: &Key, context: &'c Context) -> Option<Self> {
         let (group, full_key) = context.locate(key);
-        if group.nodes().len() == 1 {
+        if group.voters().are_single() {
             return None;
         }
         let posted_at = Instant::now();

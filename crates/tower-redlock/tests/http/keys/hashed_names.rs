@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::post;
 use http::{Request, StatusCode, request::Parts};
 use redlock_core::{Key, Redlock};
-use tower_redlock::{LockScope, RedlockLayer, Rejection};
+use tower_redlock::{LockScope, RedlockLayer, Rejection, key};
 
 use crate::support::{Gate, send, text};
 
@@ -58,7 +58,7 @@ async fn a_plain_string_of_a_handler_excludes_a_job_that_does_not_hash_it() {
     for name in names() {
         let redlock = Redlock::in_memory();
         let app = app_of(RedlockLayer::scope_only(redlock.clone()), vec![plain(&name)]);
-        let _job = redlock.lock(name.as_str()).await.unwrap();
+        let _job = redlock.lock(plain(&name)).await.unwrap();
 
         assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::LOCKED, "{name}");
     }
@@ -81,7 +81,7 @@ async fn a_hashed_key_of_a_handler_locks_nothing_else() {
     let redlock = Redlock::in_memory();
     let hashed = Key::hashed("Bearer secret");
     let app = app_of(RedlockLayer::scope_only(redlock.clone()), vec![hashed.clone()]);
-    let _name = redlock.lock("Bearer secret").await.unwrap();
+    let _name = redlock.lock(plain("Bearer secret")).await.unwrap();
     let _hash_of_hash = redlock.lock(Key::hashed(hashed.as_bytes())).await.unwrap();
 
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
@@ -93,4 +93,35 @@ async fn a_handler_may_lock_the_name_that_its_layer_has_locked() {
     let app = app_of(layer, vec![plain("room:Zürich")]);
 
     assert_eq!(text(send(app, Request::post("/")).await).await, "true");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_string_of_a_job_excludes_a_key_function_with_the_same_name() {
+    for name in names() {
+        let redlock = Redlock::in_memory();
+        let key = name.clone();
+        let layer = RedlockLayer::new(redlock.clone(), move |_: &Parts| key.clone());
+        let app = Router::new().route("/", post(async || ())).layer(layer);
+        let _job = redlock.lock(&name).await.unwrap();
+
+        assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::LOCKED, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_name_of_a_tenant_excludes_only_the_requests_of_that_tenant() {
+    for name in names() {
+        let redlock = Redlock::in_memory();
+        let key = key::of_tenant(&Key::hashed("acme"), &name.as_str().try_into().unwrap());
+        let _job = redlock.lock(key).await.unwrap();
+
+        for (tenant, status) in [("acme", StatusCode::LOCKED), ("other", StatusCode::OK)] {
+            let key = name.clone();
+            let layer = RedlockLayer::new(redlock.clone(), move |_: &Parts| key.clone());
+            let app = Router::new().route("/", post(async || ()));
+            let app = app.layer(layer.tenant(move |_: &Parts| tenant));
+
+            assert_eq!(send(app, Request::post("/")).await.status(), status, "{name}");
+        }
+    }
 }

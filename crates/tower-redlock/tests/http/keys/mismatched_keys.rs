@@ -1,4 +1,4 @@
-//! One name that is locked in two ways, and the warnings about that.
+//! The warning about a name that has both ordinary locks and readers.
 
 use axum::routing::post;
 use axum::{Router, extract::Path};
@@ -12,9 +12,6 @@ use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, ke
 use tracing::Level;
 
 use crate::support::send;
-
-/// The fixes that the two warnings name.
-const FIXES: [&str; 2] = ["`Key::hashed(…)`", "`Locked<_, Write>`"];
 
 #[derive(serde::Deserialize)]
 struct AccountId(String);
@@ -69,14 +66,13 @@ async fn status(app: &Router, way: &str, id: &str) -> StatusCode {
     send(app.clone(), Request::post(path)).await.status()
 }
 
-/// Counts the warnings with each of the [`FIXES`].
-fn warnings(log: &Log) -> [usize; 2] {
+fn warnings(log: &Log) -> usize {
     assert!(!log.text().contains("account:") && !log.text().contains("sha256"), "{}", log.text());
-    FIXES.map(|fix| log.lines(fix).len())
+    log.lines("`Locked<_, Write>`").len()
 }
 
 /// Locks an account in these ways, one after the other, on a new handle.
-async fn warnings_of(ways: &[&str], id: &str) -> [usize; 2] {
+async fn warnings_of(ways: &[&str], id: &str) -> usize {
     let log = Log::listen(Level::WARN);
     let app = service(&Redlock::in_memory());
     for way in ways {
@@ -92,53 +88,23 @@ fn the_manual_has_the_hashed_keys_that_are_tested() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn routes_that_lock_a_name_in_two_ways_log_each_cause_once_in_either_order() {
+async fn an_ordinary_lock_beside_a_reader_is_logged_once_in_either_order() {
     own_process!();
-    for (a, b, id, expected) in [
-        ("layer", "job", "Blue Room", [1, 0]),
-        ("locked", "job", "Zürich", [1, 0]),
-        ("locked", "write", "Atrium", [0, 1]),
-        ("locked", "read", "Atrium", [0, 1]),
-        ("layer", "write", "Blue Room", [0, 1]),
-        ("unhashed", "write", "Blue Room", [0, 1]),
-        ("job", "write", "Blue Room", [1, 1]),
-    ] {
-        for ways in [&[a, b][..], &[b, a], &[a, b, a, b], &[a, "permit", b]] {
-            assert_eq!(warnings_of(ways, id).await, expected, "{ways:?} {id}");
+    for (way, id) in [("locked", "Atrium"), ("layer", "Blue Room"), ("job", "Zürich")] {
+        for ways in [&[way, "read"][..], &["read", "write", way, "permit", "read", way]] {
+            assert_eq!(warnings_of(ways, id).await, 1, "{ways:?} {id}");
         }
     }
-    assert_eq!(warnings_of(&["job", "locked", "read"], "Zürich").await, [1, 1]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn routes_that_lock_a_name_in_one_way_log_nothing() {
+async fn locks_that_exclude_each_other_and_permits_log_nothing() {
     own_process!();
     for ways in [
-        &["layer", "locked", "transfer", "grpc", "permit", "layer"][..],
+        &["layer", "job", "locked", "transfer", "grpc", "unhashed", "permit", "write", "layer"][..],
         &["read", "write", "permit", "read"],
-        &["unhashed", "permit", "unhashed"],
-        &["layer", "unhashed", "locked", "unhashed", "transfer"],
-        &["job", "unhashed", "job"],
     ] {
-        assert_eq!(warnings_of(ways, "Blue Room").await, [0; 2], "{ways:?}");
-    }
-    assert_eq!(warnings_of(&["layer", "unhashed"], "Atrium").await, [0; 2]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn each_name_that_hashing_changes_is_logged_for_each_kind_of_lock() {
-    own_process!();
-    let digest = Key::hashed("an image");
-    for name in [&b"a\tb"[..], b"\xff\0", &[b'x'; 129], b"sha256:1", digest.as_bytes()] {
-        let log = Log::listen(Level::WARN);
-        let handles = [(); 4].map(|()| Redlock::in_memory());
-        for key in [Key::new(name).unwrap(), Key::hashed(name)] {
-            let [ordinary, reader, writer, permit] =
-                handles.each_ref().map(|redlock| redlock.lock(&key).name("rooms"));
-            drop(tokio::try_join!(ordinary, reader.read(), writer.write(), permit.permits(2)));
-        }
-        assert_eq!(warnings(&log), [4, 0], "{name:?}");
-        assert_eq!(log.lines("name=\"rooms\"").len(), 4);
+        assert_eq!(warnings_of(ways, "Blue Room").await, 0, "{ways:?}");
     }
 }
 
@@ -161,5 +127,5 @@ async fn different_names_and_different_handles_may_lock_in_different_ways() {
         }
     }
 
-    assert_eq!(warnings(&log), [0; 2]);
+    assert_eq!(warnings(&log), 0);
 }
