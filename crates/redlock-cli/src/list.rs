@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::failure::{Failure, UNAVAILABLE};
+use crate::inspect::forms;
 use crate::report::{Format, Report, printable, readable};
 
 #[derive(Debug, Args)]
@@ -64,6 +65,8 @@ impl List {
         let end = |lock: &Lock| Reverse(lock.free_in.unwrap_or(Duration::MAX));
         locks.sort_by(|a, b| a.key.cmp(&b.key).then_with(|| end(a).cmp(&end(b))));
         locks.dedup_by(|other, first| other.key == first.key);
+        let aliases: BTreeSet<_> = locks.iter().flat_map(aliases).collect();
+        locks.retain(|lock| !aliases.contains(&(lock.key.clone(), lock.holder.clone())));
         is_complete &= locks.len() <= self.limit;
         locks.truncate(self.limit);
         Ok(report(&locks, &self.pattern, is_complete))
@@ -77,14 +80,16 @@ impl List {
         deadline: Instant,
     ) -> Result<(Vec<Lock>, bool), Failure> {
         let prefix = config.key_prefix();
-        let pattern = [&escaped(prefix), self.pattern.as_bytes()].concat();
-        let mut patterns = vec![pattern];
+        let is_one_name = escaped(self.pattern.as_bytes()) == self.pattern.as_bytes();
+        let forms = if is_one_name { forms(&self.pattern) } else { vec![self.pattern.clone()] };
+        let with_prefix = |form: &String| [&escaped(prefix), form.as_bytes()].concat();
+        let mut patterns: Vec<_> = forms.iter().map(with_prefix).collect();
         // Also search for the slots of the matching keys, but not with `--json`. The JSON output
         // lists only keys that match the user's pattern, so a script sees a slot only if the slot's
         // own name matches that pattern.
         if !self.pattern.ends_with('*') && !self.format.json {
             // This pattern finds the slots of a shared key, such as `KEY#0`, `KEY#r0` and `KEY#w`.
-            patterns.push([&*patterns[0], b"#[0-9rw]*"].concat());
+            patterns.extend(forms.iter().map(|form| with_prefix(&format!("{form}#[0-9rw]*"))));
         }
         let all = connected.len();
         // A server may lack keys that the others have, so all of them are searched.
@@ -158,6 +163,16 @@ impl List {
         }
         Ok(Search { server, names: found, is_complete: true })
     }
+}
+
+/// Returns the rows under which the servers may have the alias of a lock, each as its key and its
+/// holder. The alias of a slot is that slot of the hash.
+fn aliases(lock: &Lock) -> Vec<(Vec<u8>, String)> {
+    let slot_at = lock.key.iter().rposition(|byte| *byte == b'#');
+    let splits = [Some(lock.key.len()), slot_at].into_iter().flatten();
+    let alias = |(name, slot): (&[u8], &[u8])| [Key::hashed(name).as_bytes(), slot].concat();
+    let aliases = splits.map(|at| alias(lock.key.split_at(at))).filter(|alias| *alias != lock.key);
+    aliases.map(|alias| (alias, lock.holder.clone())).collect()
 }
 
 /// Searches the servers for locks for two seconds. Returns their keys, including the prefix, and

@@ -226,42 +226,76 @@ async fn held_permits_and_readers_are_not_reported_as_free() {
 }
 
 #[tokio::test]
-async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
+async fn a_name_is_one_lock_whichever_of_its_keys_the_holder_has() {
     let fleet = Fleet::start(1).await;
     let service = holder(&fleet).await;
-    let lock = |key: Key| service.lock(key).ttl(LONG_TTL).wait(HANG);
     let run = async |arguments: &[&str]| {
         answered(|| redlock(&fleet, &[&["--key-prefix", "app:"], arguments].concat())).await
     };
-    let release = async |key: &str| run(&["release", key, "--force", "--yes"]).await;
 
     for name in ["room:Blue Room", "room:Zürich", &"x".repeat(129)] {
-        let hashed = String::from_utf8(Key::hashed(name).as_bytes().into()).unwrap();
-        let held = format!("{hashed} is locked by web-1");
-        let _of_layer = lock(Key::hashed(name)).await.unwrap();
-        let _unchanged = lock(Key::new(name).unwrap()).await.unwrap();
+        for key in [name.try_into().unwrap(), Key::hashed(name), Key::new(name).unwrap()] {
+            let guard = service.lock(&key).ttl(LONG_TTL).wait(HANG).await.unwrap();
+            let _token = guard.into_token();
+            let shown = String::from_utf8_lossy(key.as_bytes());
 
-        for (told, state) in [
-            (release(name).await, "is released"),
-            (release(name).await, "was free already"),
-            (run(&["inspect", name]).await, "is free"),
-        ] {
-            assert_eq!(told.code, Some(0), "{told:?}");
-            assert!(told.stdout.contains(state) && told.stdout.contains(&held), "{told:?}");
+            assert_eq!(run(&["run", name, "--", "true"]).await.code, Some(75), "{key:?}");
+            assert_eq!(keys(&list(&fleet, &["--json"]).await), [&*shown]);
+            assert_eq!(keys(&list(&fleet, &["--json", name]).await), [&*shown]);
+            let inspected = run(&["inspect", name]).await.stdout;
+            assert!(inspected.starts_with(&format!("{name} is locked by web-1")), "{inspected}");
+
+            let released = run(&["release", name, "--force", "--yes"]).await;
+
+            assert!(released.stdout.starts_with(&format!("{name} is released")), "{released:?}");
+            assert!(run(&["ls"]).await.stdout.starts_with("no key is locked"), "{key:?}");
         }
+    }
+}
 
-        let json = run(&["inspect", name, "--json"]).await.json();
-        assert_eq!(json["locked"], false);
-        assert_eq!(json["hashed_key"], hashed);
-        assert!(release(&hashed).await.stdout.starts_with(&format!("{hashed} is released")));
-        assert!(!run(&["inspect", name]).await.stdout.contains("hash"));
+#[tokio::test]
+async fn a_name_whose_keys_have_two_holders_is_released_one_holder_at_a_time() {
+    let fleet = Fleet::start(1).await;
+    let service = holder(&fleet).await;
+    let name = "room:Zürich";
+    let lock = |key: Key, label| service.lock(key).label(label).ttl(LONG_TTL).wait(HANG);
+    let _of_layer = lock(Key::hashed(name), "web-1").await.unwrap();
+    let _of_old_job = lock(Key::new(name).unwrap(), "cron-1").await.unwrap();
+    let arguments = ["--key-prefix", "app:", "release", name, "--force", "--yes"];
+    assert_eq!(keys(&list(&fleet, &["--json"]).await).len(), 2);
 
-        let _reader = lock(Key::hashed(name)).read().await.unwrap();
-        assert!(run(&["inspect", name]).await.stdout.contains(&format!("{hashed}#r")));
+    let first = answered(|| redlock(&fleet, &arguments)).await;
+    let second = answered(|| redlock(&fleet, &arguments)).await;
+
+    assert_eq!(first.code, Some(75), "{first:?}");
+    assert!(first.stdout.contains("by another holder"), "{first:?}");
+    assert_eq!(second.code, Some(0), "{second:?}");
+}
+
+#[tokio::test]
+async fn a_permit_of_a_name_with_an_alias_is_one_lock_and_a_writer_shows_its_slots() {
+    let fleet = Fleet::start(1).await;
+    let service = holder(&fleet).await;
+    let run = async |arguments: &[&str]| {
+        answered(|| redlock(&fleet, &[&["--key-prefix", "app:"], arguments].concat())).await
+    };
+
+    for key in ["a b".try_into().unwrap(), Key::hashed("a b")] {
+        let slot = format!("{}#0", String::from_utf8_lossy(key.as_bytes()));
+        let permit = service.lock(key).permits(1).ttl(LONG_TTL).wait(HANG).await.unwrap();
+        let _token = permit.into_token();
+
+        assert_eq!(keys(&list(&fleet, &["--json"]).await), [&*slot]);
+        assert_eq!(run(&["inspect", "a b", "--json"]).await.json()["slots"], json!([slot]));
+        assert_eq!(run(&["release", &slot, "--force", "--yes"]).await.code, Some(0));
+        assert_eq!(fleet.total_keys().await, 0);
     }
 
-    let _plain = lock(Key::hashed("room:Atrium")).await.unwrap();
-    assert!(!run(&["inspect", "room:Atrium"]).await.stdout.contains("hash"));
+    let _writer = service.lock("a b").write().ttl(LONG_TTL).wait(HANG).await.unwrap();
+    let inspection = run(&["inspect", "a b", "--json"]).await.json();
+    assert_eq!(inspection["locked"], true);
+    assert_eq!(inspection["slots"].as_array().unwrap().len(), 33);
+    assert_eq!(keys(&list(&fleet, &["--json"]).await).len(), 34);
 }
 
 #[tokio::test]
