@@ -1,4 +1,4 @@
-//! Lock servers in the formats 2 to 6, as released versions left them. Each sample is a snapshot in
+//! Lock servers from format 2 on, as released versions left them. Each sample is a snapshot in
 //! `data/released-*`, and a list with one line of JSON for each lock. `released_data.rs` has format 1.
 
 use std::collections::HashMap;
@@ -174,4 +174,10 @@ async fn the_waiting_writer_of_format_6_keeps_new_readers_out() {
 
     assert!(error.to_string().contains("a writer holds the key"), "{error}");
     assert!(redlock.try_lock("catalog:7").read().await.is_ok());
+}
+
+#[tokio::test]
+async fn the_aliases_and_the_writer_of_version_0_4_open() {
+    needs(Optional::Redis7);
+    opens_whole("released-0.4.0/aliases", Some("released"), 3).await;
 }
