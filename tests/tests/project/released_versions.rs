@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use redlock_tests::{
-    CounterResets, Event, Fleet, HANG, History, RedisServer, check, check_tokens, clean_command,
-    eventually,
+    CounterResets, Event, Fleet, HANG, History, Proxy, RedisServer, check, check_tokens,
+    clean_command, eventually,
 };
 use tempfile::TempDir;
 
@@ -36,10 +36,19 @@ struct Peer<'a> {
 
 impl<'a> Peer<'a> {
     fn start(name: &'static str, program: &Path, fleet: &Fleet, histories: &'a TempDir) -> Self {
+        Self::start_at(name, program, fleet.urls(), histories)
+    }
+
+    fn start_at(
+        name: &'static str,
+        program: &Path,
+        urls: Vec<String>,
+        histories: &'a TempDir,
+    ) -> Self {
         let history = File::create(histories.path().join(name)).unwrap();
         let process = clean_command(program)
             .arg(name)
-            .args(fleet.urls())
+            .args(urls)
             .stdin(Stdio::piped())
             .stdout(history)
             .spawn()
@@ -177,6 +186,39 @@ async fn both_versions_exclude_each_other_through_evictions() {
     works_during_evictions(&current, "beside the released one").await;
     released.stop();
     works_during_evictions(&current, "after the released one has left").await;
+    current.stop();
+    assert_exclusive(&histories);
+}
+
+/// The released version follows the address. The current one stays with the previous primary while
+/// its new connections are refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn both_versions_exclude_each_other_through_a_failover_behind_a_fixed_address() {
+    let options = RedisServer::options().config("repl-diskless-sync-delay", "0");
+    let servers = Fleet::start_with(2, options).await;
+    servers[1].follow(servers[0].port()).await;
+    let address = Proxy::in_front_of(&servers[0]).await;
+    let cut_off = Proxy::in_front_of(&servers[0]).await;
+    let histories = TempDir::new().unwrap();
+    let released = Peer::start_at("released", &released(), vec![address.url()], &histories);
+    let current = Peer::start_at("current", Path::new(CURRENT), vec![cut_off.url()], &histories);
+    released.works("at first").await;
+    current.works("at first").await;
+
+    cut_off.refuse().await;
+    current.works("while its new connections fail").await;
+
+    servers[1].promote().await;
+    address.lead_to(&[&servers[1]]).await;
+    released.works("on the new primary").await;
+    released.works("while the other version is cut off").await;
+
+    cut_off.lead_new_connections_to(&[&servers[1]]);
+    cut_off.accept().await;
+    current.works("on the new primary").await;
+
+    released.stop();
     current.stop();
     assert_exclusive(&histories);
 }

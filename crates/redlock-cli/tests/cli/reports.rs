@@ -240,6 +240,29 @@ async fn doctor_warns_of_backups_after_a_reset_of_the_statistics_and_succeeds() 
     .await;
 }
 
+/// The connection of `doctor` is new, so `doctor` gets the locks that a service may be refused.
+#[tokio::test]
+async fn doctor_says_why_services_may_refuse_locks_while_a_replica_is_missing() {
+    let fleet = Fleet::start(1).await;
+    let replica = RedisServer::start().await;
+    fleet[0].config_set("repl-diskless-sync-delay", "0").await;
+    replica.follow(fleet[0].port()).await;
+    assert_eq!(answered(|| with_servers(&fleet, &["provision"])).await.code, Some(0));
+    let reports = async |is_missing: bool| {
+        let report = ended(with_servers(&fleet, &["doctor"])).await;
+        let warns = report.stdout.contains("\n  Warning: A replica is missing");
+        if warns == is_missing && report.code == Some(0) {
+            Ok(())
+        } else {
+            Err(format!("{report:?}"))
+        }
+    };
+
+    eventually(HANG, "a report without the warning", async || reports(false).await).await;
+    replica.kill();
+    eventually(HANG, "the warning", async || reports(true).await).await;
+}
+
 /// No service is connected that would end the quarantine.
 #[tokio::test]
 async fn doctor_waits_until_a_restarted_server_votes_again() {

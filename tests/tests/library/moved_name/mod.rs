@@ -400,7 +400,11 @@ async fn a_dead_replica_a_resolver_that_is_down_and_rotating_addresses_interrupt
         let handshakes = async || pair.primary.command_stats().await["client|id"];
         let before = handshakes().await;
         let lookups = resolver.lookups();
-        pair.replica.kill();
+        // New connections to an unknown name fail, so only the replica proves that it has not taken
+        // over.
+        if host != "unknown.test" {
+            pair.replica.kill();
+        }
         resolver.answer(reply);
         // Longer than one lookup is trusted.
         let end = Instant::now() + Duration::from_secs(4);

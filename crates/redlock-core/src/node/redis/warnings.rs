@@ -1,9 +1,10 @@
-//! Warnings about a server that votes. Each warning is logged once, and `redlock doctor` shows the
-//! warnings too.
+//! Warnings about a server that votes. `redlock doctor` shows them, and each one about a setting
+//! is also logged once.
 
 use std::time::Duration;
 
 use crate::client::PrimaryConnection;
+use crate::client::primary::fixed_address::proofs::misses_a_replica;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, CheckedServer, Checks, Config, Safety, ServerCheck};
 
@@ -48,6 +49,15 @@ pub(super) fn cut_off_primary(
          Connect by a host name that follows the primary, or through Sentinels, with the same \
          database and key prefix."
     })
+}
+
+/// Returns a warning if locks depend on new connections alone. `info` needs the section
+/// `commandstats`.
+pub(super) fn missing_replica(is_probed: bool, info: &ServerInfo) -> Option<&'static str> {
+    (is_probed && misses_a_replica(info)).then_some(
+        "A replica is missing or does not answer. Meanwhile a process refuses locks if its new \
+         connections fail too, as at maxclients or with an old password. Its log names the cause.",
+    )
 }
 
 /// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the

@@ -13,7 +13,7 @@ use crate::config::{CheckPolicy, Config, Safety, ServerCheck};
 use crate::key::Key;
 use crate::node::redis::votes::decode_time;
 use crate::node::redis::warnings::{
-    cut_off_primary, is_probed, little_time_for_dns, relies_on_dns, skipped_checks,
+    cut_off_primary, is_probed, little_time_for_dns, missing_replica, relies_on_dns, skipped_checks,
 };
 use crate::quarantine::memory_use::{MemoryUse, Policy};
 use crate::quarantine::report::Reason;
@@ -124,13 +124,18 @@ impl KeyReader {
         let cluster = self.cluster_facts.clone();
         let server = self.server.clone();
         self.call(async |connection: &mut PrimaryConnection| {
-            let info = ServerInfo::read_for_checks(connection).await?;
+            let mut info = ServerInfo::read_for_checks(connection).await?;
+            connection.requests().command(2).arg("INFO").arg("commandstats");
+            info.add(&connection.reply().await?);
             let mut facts = of_info(&info);
             if let Some(cluster) = cluster {
                 facts.details.extend(cluster.details);
                 facts.warnings.extend(cluster.warnings);
             }
-            let cut_off = cut_off_primary(&server, is_probed(&server, config), connection, &info);
+            let is_probed = is_probed(&server, config);
+            let missing = missing_replica(is_probed, &info);
+            facts.warnings.extend(missing.map(|text| ("missing replica", text.into())));
+            let cut_off = cut_off_primary(&server, is_probed, connection, &info);
             facts.warnings.extend(cut_off.map(|text| ("cut-off primary", text.into())));
             if relies_on_dns(connection, &info) {
                 let dns = little_time_for_dns(config);
@@ -143,7 +148,7 @@ impl KeyReader {
             if config.settings.safety == Safety::Guarded {
                 add_record(&mut facts, connection, config).await?;
                 facts.warnings.extend(lengths(connection, config).await?);
-                facts.warnings.extend(backups(connection, &info).await?);
+                facts.warnings.extend(backups(&info));
             }
             Ok(facts)
         })
@@ -336,26 +341,21 @@ async fn lengths(
 
 /// Returns a warning if the quarantine script can't tell a backup from a failover. It checks the
 /// same statistics as the script's `role_changes` function.
-async fn backups(
-    connection: &mut PrimaryConnection,
-    info: &ServerInfo,
-) -> Result<Option<(&'static str, String)>, Cause> {
-    connection.requests().command(2).arg("INFO").arg("commandstats");
-    let statistics = ServerInfo::of(&connection.reply().await?);
+fn backups(info: &ServerInfo) -> Option<(&'static str, String)> {
     let is_redis_6 = info.field("redis_version").is_some_and(|version| version.starts_with('6'));
     let reset = if is_redis_6 { "config" } else { "config|resetstat" };
     let was_run = |command: &&str| {
-        let counts = statistics.field(&format!("cmdstat_{command}"));
+        let counts = info.field(&format!("cmdstat_{command}"));
         counts.is_some_and(|counts| !counts.starts_with("calls=0,"))
     };
-    Ok([reset, "failover"].into_iter().find(was_run).map(|command| {
+    [reset, "failover"].into_iter().find(was_run).map(|command| {
         let warning = format!(
             "A backup that connects as a replica, such as `redis-cli --rdb`, triggers a quarantine: after {}, the \
              statistics can't tell it from a failover. Back up with BGSAVE until the server is restarted.",
             command.replace('|', " ").to_uppercase()
         );
         ("backups", warning)
-    }))
+    })
 }
 
 fn millis(duration: Duration) -> String {

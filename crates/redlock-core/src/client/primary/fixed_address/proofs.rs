@@ -1,0 +1,278 @@
+//! What a process knows about the replicas of a primary, and since when none can have taken over.
+
+use std::time::Duration;
+
+use crate::client::server_info::ServerInfo;
+use crate::clock::Moment;
+use crate::config::LEAVING_TIME;
+
+/// The oldest proof that counts. The quarantine of a promoted replica is longer by this time.
+pub(super) const MAX_PROOF_AGE: Duration = LEAVING_TIME;
+
+/// `INFO` subtracts whole seconds from each other, so a replica may be silent for up to this much
+/// longer than its lag says.
+const MAX_LAG_ERROR: Duration = Duration::from_secs(1);
+
+/// A replica that has been missing for this long counts as removed, if probes still reach its
+/// primary. An address would have moved to the replica by then.
+const MIN_ABSENCE_OF_REMOVED: Duration = Duration::from_secs(600);
+
+/// The proofs that no replica has taken over from one primary.
+#[derive(Debug)]
+pub(super) struct Proofs {
+    /// Whether the server shows a sign of replication, or misses a replica.
+    can_fail_over: bool,
+    /// The replication id that the server had when it last showed no sign of replication.
+    replication_id: Option<Box<str>>,
+    /// The largest number of replicas that were online at once. A primary that is cut off stops
+    /// listing its replicas (`model --mutant M140`).
+    replicas: usize,
+    /// How often replicas had connected when that was last read. `None` after a removal, because
+    /// the connections of the removed replica must not count again.
+    connections_of_replicas: Option<u64>,
+    /// Since when fewer than `replicas` are online.
+    missing_since: Option<Moment>,
+    /// For how long a replica had at most been silent at the last read. `None` if one was missing.
+    silence: Option<Duration>,
+    /// When the last probe of any process began that has reached the server.
+    probed_at: Moment,
+    /// When the server had last heard from all of its replicas.
+    heard_at: Moment,
+}
+
+impl Default for Proofs {
+    fn default() -> Self {
+        Self {
+            can_fail_over: false,
+            replication_id: None,
+            replicas: 0,
+            connections_of_replicas: Some(0),
+            missing_since: None,
+            silence: Some(Duration::ZERO),
+            probed_at: Moment::default(),
+            heard_at: Moment::default(),
+        }
+    }
+}
+
+impl Proofs {
+    pub(super) const fn can_fail_over(&self) -> bool {
+        self.can_fail_over
+    }
+
+    pub(super) const fn probed_at(&self) -> Moment {
+        self.probed_at
+    }
+
+    /// Whether the server has had a replica, as far as this process knows.
+    pub(super) const fn knows_a_replica(&self) -> bool {
+        self.replicas > 0
+    }
+
+    /// Whether a replica was missing or late at the last read, so that only probes are proofs.
+    pub(super) fn misses_a_replica(&self) -> bool {
+        self.silence.is_none_or(|silence| silence >= MAX_PROOF_AGE)
+    }
+
+    /// Whether a vote counts that the server has given at `now` or earlier.
+    pub(super) fn hold_at(&self, now: Moment) -> bool {
+        !self.can_fail_over || now.since(self.probed_at.max(self.heard_at)) < MAX_PROOF_AGE
+    }
+
+    /// Whether the votes count that the server has given before it wrote this `INFO replication`.
+    ///
+    /// That section alone does not show a replica that has come and gone unseen, so it proves
+    /// nothing for a server without a known replica.
+    pub(super) fn hold_with(&self, info: &ServerInfo) -> bool {
+        let silence = self.silence_of(&info.lags_of_replicas());
+        self.knows_a_replica() && silence.is_some_and(|silence| silence <= MAX_PROOF_AGE)
+    }
+
+    /// Records that a probe which began at this time has reached the server.
+    pub(super) fn probed(&mut self, began: Moment) {
+        self.probed_at = self.probed_at.max(began);
+    }
+
+    /// Whether this replication id is the first sign of replication.
+    pub(super) fn is_news(&self, replication_id: &str) -> bool {
+        !self.can_fail_over && self.replication_id.as_deref() != Some(replication_id)
+    }
+
+    /// Records that the server may have got a first replica.
+    pub(super) const fn suspect_a_replica(&mut self) {
+        self.can_fail_over = true;
+    }
+
+    /// Records the answer to an `INFO` that was sent at `sent_at`. It has the section `replication`,
+    /// and may have `commandstats`.
+    pub(super) fn update(&mut self, info: &ServerInfo, sent_at: Moment) {
+        self.can_fail_over = self.knows_a_replica()
+            || info.lists_a_replica()
+            || info.has_replication_backlog()
+            || info.was_promoted();
+        if !self.can_fail_over {
+            self.replication_id = info.field("master_replid").map(Box::from);
+            return;
+        }
+        let lags = info.lags_of_replicas();
+        self.count_replicas(lags.len(), info.connections_of_replicas(), sent_at);
+        self.silence = self.silence_of(&lags);
+        if let Some(silence) = self.silence {
+            self.heard_at = self.heard_at.max(sent_at.earlier_by(silence));
+        }
+    }
+
+    fn count_replicas(&mut self, online: usize, connections: Option<u64>, now: Moment) {
+        // A replica may have left before this process could see it. The backlog is no evidence of
+        // that, because a backup leaves one too.
+        if let Some(connections) = connections {
+            let earlier = self.connections_of_replicas.replace(connections);
+            if earlier.is_some_and(|earlier| connections > earlier) {
+                self.replicas = self.replicas.max(1);
+            }
+        }
+        if online < self.replicas {
+            let missing_since = *self.missing_since.get_or_insert(now);
+            if self.probed_at.since(missing_since) < MIN_ABSENCE_OF_REMOVED {
+                return;
+            }
+            self.connections_of_replicas = None;
+        }
+        self.replicas = online;
+        self.missing_since = None;
+    }
+
+    /// For how long a replica has at most been silent. `None` if one is missing.
+    fn silence_of(&self, lags: &[Duration]) -> Option<Duration> {
+        let longest = lags.iter().map(|lag| lag.saturating_add(MAX_LAG_ERROR)).max();
+        (lags.len() >= self.replicas).then(|| longest.unwrap_or_default())
+    }
+}
+
+/// Whether a process that connects now would depend on its probes. `info` needs the sections
+/// `replication` and `commandstats`.
+pub(crate) fn misses_a_replica(info: &ServerInfo) -> bool {
+    let mut proofs = Proofs::default();
+    proofs.update(info, Moment::default());
+    proofs.misses_a_replica()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::resp::Frame;
+
+    const BACKLOG: &str = "repl_backlog_active:1";
+    const FIRST: &str = "slave0:ip=a,port=1,state=online,offset=7,lag=0";
+    const SECOND: &str = "slave1:ip=b,port=1,state=online,offset=7,lag=0";
+    const ONE_PSYNC: &str = "cmdstat_psync:calls=1,usec=9";
+
+    fn info(lines: &[&str]) -> ServerInfo {
+        ServerInfo::of(&Frame::Bulk(lines.join("\r\n").as_bytes()))
+    }
+
+    fn at(seconds: u64) -> Moment {
+        Moment::from_origin(Duration::from_secs(1_000 + seconds))
+    }
+
+    fn after(lines: &[&str]) -> Proofs {
+        let mut proofs = Proofs::default();
+        proofs.update(&info(lines), at(0));
+        proofs
+    }
+
+    #[test]
+    fn a_probe_is_a_proof_for_3_seconds_from_its_start() {
+        let mut proofs = after(&[FIRST]);
+
+        proofs.probed(at(10));
+        proofs.probed(at(5));
+
+        assert!(proofs.hold_at(at(12)));
+        assert!(!proofs.hold_at(at(13)));
+    }
+
+    #[test]
+    fn the_lag_of_the_slowest_replica_is_rounded_up() {
+        for (lag, ends, proves_its_batch) in
+            [(0, 2, true), (1, 1, true), (2, 0, true), (3, 0, false)]
+        {
+            let slowest = SECOND.replace("lag=0", &format!("lag={lag}"));
+            let proofs = after(&[FIRST, &slowest]);
+
+            assert_eq!((0..9).find(|second| !proofs.hold_at(at(*second))), Some(ends), "{lag}");
+            assert_eq!(proofs.hold_with(&info(&[FIRST, &slowest])), proves_its_batch, "{lag}");
+        }
+    }
+
+    #[test]
+    fn a_replica_is_missing_until_as_many_are_online_as_before() {
+        let syncing = SECOND.replace("online", "wait_bgsave");
+        let backup = SECOND.replace("port=1", "port=0");
+        for (lines, is_missing) in [
+            (&[FIRST, SECOND][..], false),
+            (&[FIRST], true),
+            (&[FIRST, &syncing], true),
+            (&[FIRST, &backup], true),
+            (&[BACKLOG], true),
+            // The backlog is freed after an hour.
+            (&[], true),
+        ] {
+            let mut proofs = after(&[FIRST, SECOND]);
+            proofs.update(&info(lines), at(9));
+
+            assert_eq!(proofs.hold_at(at(9)), !is_missing, "{lines:?}");
+            assert_eq!(proofs.hold_with(&info(lines)), !is_missing, "{lines:?}");
+            assert_eq!(proofs.misses_a_replica(), is_missing, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn a_replica_counts_as_removed_only_if_a_probe_arrives_after_10_minutes() {
+        let gone = info(&[BACKLOG, ONE_PSYNC]);
+        let mut proofs = after(&[FIRST]);
+        proofs.update(&info(&[BACKLOG]), at(1));
+
+        proofs.probed(at(600));
+        proofs.update(&info(&[BACKLOG]), at(9_000));
+        assert!(proofs.misses_a_replica());
+
+        proofs.probed(at(9_001));
+        proofs.update(&info(&[BACKLOG]), at(9_001));
+        proofs.update(&gone, at(9_100));
+        assert!(proofs.hold_at(at(9_100)));
+
+        proofs.update(&info(&[BACKLOG, "cmdstat_psync:calls=2,usec=9"]), at(9_200));
+        assert!(proofs.misses_a_replica());
+    }
+
+    #[test]
+    fn only_a_replica_that_has_connected_is_missed_by_a_new_process() {
+        for (lines, is_missed) in [
+            (&[BACKLOG, ONE_PSYNC][..], true),
+            (&[BACKLOG, ONE_PSYNC, FIRST], false),
+            (&[BACKLOG, "cmdstat_sync:calls=1,usec=9"], false),
+            (&[BACKLOG, "cmdstat_psync:calls=0,usec=0,rejected_calls=1"], false),
+            (&["second_repl_offset:7"], false),
+            // The replica has been gone for so long that its backlog was freed.
+            (&[ONE_PSYNC], false),
+        ] {
+            assert_eq!(misses_a_replica(&info(lines)), is_missed, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_needs_no_proof_while_it_shows_no_replication() {
+        let mut proofs = after(&["master_replid:a"]);
+        assert!(proofs.hold_at(at(99)));
+        assert!(!proofs.is_news("a"));
+        assert!(proofs.is_news("b"));
+
+        proofs.suspect_a_replica();
+        assert!(!proofs.hold_at(at(99)));
+        assert!(!proofs.hold_with(&info(&[BACKLOG])));
+
+        proofs.update(&info(&["master_replid:c"]), at(99));
+        assert!(proofs.hold_at(at(999)));
+    }
+}

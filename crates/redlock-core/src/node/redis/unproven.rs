@@ -1,0 +1,67 @@
+//! Votes that lack a [proof](crate::client::primary::fixed_address) that no replica has taken over.
+//!
+//! They wait briefly for a probe, because the last one may only be old, as in a process that was
+//! suspended. Otherwise they fail. They are not refused, because the server has run their commands,
+//! so their keys have to be released.
+
+use std::mem::take;
+use std::pin::Pin;
+use std::slice;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::cause::Cause;
+use crate::client::PrimaryConnection;
+use crate::node::lane::call::Call;
+use crate::protocol::answer::Vote;
+use crate::protocol::op::Op;
+use crate::protocol::reply::Reply;
+
+/// The replies to one call, while they wait for a probe.
+#[derive(Debug)]
+pub(super) struct UnprovenVotes {
+    replies: Vec<Reply>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl UnprovenVotes {
+    pub(super) fn new(replies: Vec<Reply>, wait_until: Instant) -> Self {
+        Self { replies, timer: Box::pin(sleep_until(wait_until)) }
+    }
+
+    /// Returns the replies to `call` once there is a proof, or with failed votes if none comes in
+    /// time. Fails if the address has moved.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: &mut PrimaryConnection,
+        call: &Call,
+    ) -> Poll<Result<Vec<Reply>, Cause>> {
+        // This also wakes the task when a probe of another connection has ended.
+        connection.poll_probes(cx)?;
+        if let Some(check) = connection.address_check()
+            && !check.is_proven()
+        {
+            if !check.probes_fail() && Instant::now() < self.timer.deadline() {
+                ready!(self.timer.as_mut().poll(cx));
+            }
+            self.fail_votes(call, &check.lack_of_proof());
+        }
+        Poll::Ready(Ok(take(&mut self.replies)))
+    }
+
+    /// Replaces each vote by a failure, including those on renewals (`model --mutant M137`).
+    fn fail_votes(&mut self, call: &Call, cause: &Cause) {
+        let calls = match call {
+            Call::Votes(calls) => calls,
+            single => slice::from_ref(single),
+        };
+        for (command, reply) in calls.iter().flat_map(Call::commands).zip(&mut self.replies) {
+            let may_grant = command.op().is_vote() || matches!(command.op(), Op::Reclaim { .. });
+            if may_grant && matches!(reply, Reply::Vote(vote) if vote.answer.is_vote()) {
+                *reply = Reply::Vote(Vote::failed(cause.clone()));
+            }
+        }
+    }
+}
