@@ -35,10 +35,6 @@ use super::Kind;
 ///
 /// `tower-redlock`: `--client http --seconds 600`. A run of less than five minutes does not check
 /// that the recovery ends each request. With `--lock off` it has to find double charges.
-///
-/// The stores of records, their queue and `RetryLayer`:
-/// `--client http --only overload --seconds 1 --records postgres`, also with `sqlite` and `redis`,
-/// on a quiet machine.
 #[derive(Clone, Debug, Parser, Serialize, Deserialize)]
 #[command(name = "faults")]
 pub struct Options {
@@ -97,11 +93,6 @@ pub struct Options {
     #[arg(long, value_name = "POLICY", help_heading = "Faults")]
     #[arg(conflicts_with_all = ["cluster", "growth", "only"])]
     pub full_cache: Option<String>,
-    /// The stores of idempotency records that are overloaded, separated by commas. In a debug
-    /// build, each needs a quarter of a processor.
-    #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
-    #[arg(default_value = "postgres")]
-    pub records: Vec<Records>,
     /// The average interval between faults.
     #[arg(long, value_parser = parse_duration, default_value = "400ms", help_heading = "Faults")]
     #[arg(default_value_ifs = [("growth", "true", "20s"), ("client", "http", "2500ms"), ("cluster", "true", "15s"), ("name", "true", "18s")])]
@@ -215,18 +206,6 @@ pub enum Client {
     Http,
 }
 
-/// A store of idempotency records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Records {
-    /// PostgreSQL.
-    Postgres,
-    /// A SQLite file.
-    Sqlite,
-    /// Redis.
-    Redis,
-}
-
 /// On or off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 pub enum Switch {
@@ -265,7 +244,7 @@ impl Options {
             }
         };
         let mut kinds = Kind::value_variants().to_vec();
-        kinds.retain(|kind| is_chosen(*kind) && *kind != Kind::Overload);
+        kinds.retain(|kind| is_chosen(*kind));
         if self.cluster {
             kinds.retain(|kind| kind.suits_a_cluster());
         } else if self.name {
@@ -282,14 +261,6 @@ impl Options {
         // requests.
         kinds.retain(|kind| !is_steady || !matches!(kind, Kind::Epoch | Kind::KillClient));
         kinds
-    }
-
-    /// Whether [`Kind::Overload`] follows the planned faults.
-    #[must_use]
-    pub fn has_overload(&self) -> bool {
-        let is_default =
-            self.only.is_empty() && self.seconds >= 60 && !self.growth && self.full_cache.is_none();
-        self.client == Client::Http && (is_default || self.only.contains(&Kind::Overload))
     }
 
     /// Whether the servers have a memory limit and an eviction policy.

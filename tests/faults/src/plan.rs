@@ -97,10 +97,6 @@ pub enum Kind {
     /// With `--cluster`: a node comes back at another IP address, without its data. At least half
     /// of the time it is the owner of the slot.
     NewAddress,
-    /// With `--client http`: services with a slow store of records get a burst, a restart of their
-    /// lock server, and three times the load that they can handle. This follows the other faults
-    /// and takes two minutes, so by default only a run of at least 60 seconds has it.
-    Overload,
 }
 
 impl Kind {
@@ -389,7 +385,6 @@ mod tests {
 
         let kinds: BTreeSet<Kind> = plan.iter().map(|fault| fault.kind).collect();
         let promised = Kind::value_variants().iter().copied().filter(|kind| kind.is_promised());
-        let promised = promised.filter(|kind| *kind != Kind::Overload);
 
         assert_eq!(kinds, promised.filter(|kind| !kind.needs_a_cluster()).collect());
         assert!((270..330).contains(&plan.len()), "{} faults in 300 times 400 ms", plan.len());

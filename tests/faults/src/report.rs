@@ -13,7 +13,7 @@ use super::charges::Charges;
 use super::growth::{self, Sample};
 use super::injector::SMALL_RECORD;
 use super::locks::LOST_RENEWED;
-use super::{Client, Kind, Options, Orphan, Overload};
+use super::{Client, Kind, Options, Orphan};
 
 /// The number of violations of each kind that are printed in full.
 const SHOWN: usize = 5;
@@ -73,8 +73,6 @@ pub struct Report {
     pub unexplained: Vec<Acquisition>,
     /// The charges of the web services.
     pub charges: Option<Charges>,
-    /// How services have come back from overload, for each kind of store.
-    pub overload: Vec<Overload>,
     /// The attempts of clients, by outcome.
     pub tally: Tally,
     /// Clients that failed.
@@ -102,7 +100,6 @@ impl Report {
         problems.extend(all("fencing tokens smaller than an earlier one", &tokens.regressions));
         problems.extend(all("unexplained tokens by the clock", &self.unexplained));
         problems.extend(all("keys left behind", &self.orphans));
-        problems.extend(self.overload.iter().flat_map(Overload::problems));
         if options.expect_overlaps.is_none() {
             problems.extend(all("holds that overlap an earlier one of the same key", overlaps));
         }
@@ -175,7 +172,6 @@ impl Report {
             "tokens": self.tokens.checked,
             "tokens_by_clock": self.tokens.by_clock,
             "charges": self.charges,
-            "overload": self.overload,
             "clients": self.tally,
             "growth": growth,
             "latency_by_quarter": format!("{:?}", self.latencies),

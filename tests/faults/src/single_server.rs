@@ -81,7 +81,6 @@ pub(crate) async fn run<S: Service>(
         tokens: check_tokens(&history, &CounterResets::default()),
         unexplained: Vec::new(),
         charges: None,
-        overload: Vec::new(),
         tally: finished.tally,
         clients_failed: finished.failed,
         orphans: Vec::new(),

@@ -1,14 +1,15 @@
 //! More requests than the store or the handlers can take. Times are virtual, except with real
 //! stores.
 
+use std::collections::HashSet;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
+use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::StatusCode;
@@ -46,12 +47,14 @@ struct Database {
     busy_until: Mutex<Instant>,
     /// A further delay of each call, which does not occupy the database.
     distance: Duration,
+    handled: Handled,
 }
 
 impl Database {
     fn new(distance: Duration) -> Arc<Self> {
         let busy_until = Mutex::new(Instant::now());
-        Arc::new(Self { records: MemoryRecords::new(), busy_until, distance })
+        let handled = Handled::default();
+        Arc::new(Self { records: MemoryRecords::new(), busy_until, distance, handled })
     }
 
     fn occupy(&self, time: Duration) -> Instant {
@@ -67,7 +70,23 @@ impl Database {
     fn instance_with(self: &Arc<Self>, connections: usize, admission: Option<Admission>) -> Router {
         let database = Arc::clone(self);
         let connections = Semaphore::new(connections);
-        Work::ungated().app(once(Pool { database, connections, admission }))
+        self.handled.app(once(Pool { database, connections, admission }))
+    }
+}
+
+/// The payments whose handler has run.
+#[derive(Clone, Default)]
+struct Handled(Arc<Mutex<HashSet<RecordId>>>);
+
+impl Handled {
+    /// Returns a service whose handler answers with a 409 if it runs twice for one payment.
+    fn app(&self, layer: IdempotencyLayer<impl RecordStore>) -> Router {
+        let handled = self.clone();
+        let pay = async move |Extension(id): Extension<RecordId>| {
+            let is_first = handled.0.lock().insert(id);
+            if is_first { StatusCode::CREATED } else { StatusCode::CONFLICT }
+        };
+        Router::new().route("/", post(pay)).layer(layer)
     }
 }
 
@@ -154,6 +173,7 @@ struct Payment {
 }
 
 /// Sends payments to the instances in turn. Each phase has the payments a second, and its seconds.
+/// No load may interrupt a payment, or make it twice.
 async fn load(instances: &[Router], client: RetryLayer, phases: &[(u32, u32)]) -> Vec<Payment> {
     let began = Instant::now();
     let mut due = Duration::ZERO;
@@ -165,7 +185,9 @@ async fn load(instances: &[Router], client: RetryLayer, phases: &[(u32, u32)]) -
             let key = payments.len().to_string();
             payments.push(tokio::spawn(async move {
                 let response = client.oneshot(keyed(&key).body(Body::empty()).unwrap()).await;
-                let is_made = response.is_ok_and(|response| response.status() == 201);
+                let status = response.ok().map(|response| response.status());
+                assert_ne!(status, Some(StatusCode::CONFLICT), "interrupted, or made twice");
+                let is_made = status == Some(StatusCode::CREATED);
                 Payment { arrived: due.as_secs(), ended: began.elapsed().as_secs(), is_made }
             }));
             due += SECOND / *rate;
@@ -224,7 +246,7 @@ async fn after_a_restart(store: impl RecordStore) -> (Cluster, Router) {
     redlock.lock("first").wait(60 * SECOND).await.unwrap().release().await;
     cluster.server(0).restart_empty();
     let layer = IdempotencyLayer::new(redlock, store).caller(|_: &Parts| "shop");
-    (cluster, Work::ungated().app(layer))
+    (cluster, Handled::default().app(layer))
 }
 
 #[tokio::test(start_paused = true)]
