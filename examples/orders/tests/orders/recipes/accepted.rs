@@ -9,7 +9,7 @@ use redlock_core::Redlock;
 use tower_redlock::idempotency::{MemoryRecords, PendingRecord, Recovery};
 use tower_redlock_test::{Service, pending_charges, retries};
 
-use super::payments::{self, State};
+use super::payments::{self, Booking};
 use super::{Decision, layer, provider};
 
 include!("../../../../../crates/tower-redlock/tests/idempotency/recipes/accepted/handler.rs");
@@ -27,7 +27,7 @@ fn shop(books: fn() -> Option<usize>, faults: usize) -> impl Fn() -> Shop {
 }
 
 fn paid() -> Option<usize> {
-    Some(payments::references(State::Paid).len())
+    Some(payments::references(Booking::Decided(Decision::Paid)).len())
 }
 
 impl Service for Shop {
@@ -45,7 +45,7 @@ impl Service for Shop {
 
     /// Stands in for the webhook.
     async fn job(&self, _: Redlock, _: MemoryRecords) -> Result<(), BoxError> {
-        for reference in payments::references(State::Open) {
+        for reference in payments::references(Booking::Open) {
             if let Ok(Some(decision)) =
                 provider::find(&reference, 500, SystemTime::UNIX_EPOCH).await
             {

@@ -2,9 +2,12 @@
 
 mod accepted;
 mod other_statuses;
+#[expect(dead_code, reason = "the other tests of the recipes read more of the table")]
+#[path = "../../../../../crates/tower-redlock/tests/idempotency/recipes/shop/payments.rs"]
 mod payments;
 mod recovery;
 
+use std::io;
 use std::time::Duration;
 
 use axum::http::{Request, StatusCode, request::Parts};
@@ -30,7 +33,16 @@ fn request() -> Request<String> {
     Request::post("/").body("500".into()).unwrap()
 }
 
-enum Decision {
+/// Runs a statement of [`payments`], with the faults of the crash test.
+async fn run_statement<T>(
+    name: &'static str,
+    statement: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    tower_redlock_test::call(name, statement).await.map_err(io::Error::other)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Decision {
     Paid,
     Declined,
 }

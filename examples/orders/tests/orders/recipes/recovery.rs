@@ -10,7 +10,7 @@ use tower_redlock::idempotency::{
 };
 use tower_redlock_test::{self as fake, Service, pending_charges};
 
-use super::payments::{self, State};
+use super::payments::{self, Booking};
 use super::{Decision, layer, provider};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -57,7 +57,7 @@ impl Service for Printed {
     }
 
     fn booked_payments(&self) -> Option<usize> {
-        Some(payments::references(State::Paid).len())
+        Some(payments::references(Booking::Decided(Decision::Paid)).len())
     }
 
     // The recipe begins.

@@ -21,8 +21,8 @@ use tower_redlock::idempotency::{
 
 use super::MINUTE;
 use super::shop::{
-    Booking, CHARGES, DECLINED, Decision, FAILING, PAID, PAYMENTS, PENDING, amounts, books,
-    charges, payments, provider, reset,
+    Booking, CHARGES, DECLINED, Decision, FAILING, PAID, PENDING, amounts, books, charges,
+    payments, provider, reset,
 };
 use crate::support::text;
 use crate::test_store::Expiring;
@@ -340,7 +340,7 @@ async fn a_payment_that_was_settled_as_not_done_takes_another_amount_only_after_
 #[tokio::test(start_paused = true)]
 async fn the_search_gives_another_amount_no_receipt_after_the_record_and_the_payment_were_lost() {
     let shop = Shop::without_the_record_of(PAID, "", true).await;
-    PAYMENTS.take();
+    payments::reset();
     assert_eq!(shop.pay("70000", "call").await, 502);
 
     assert_eq!(shop.pay("70000", "").await, 502);
