@@ -14,9 +14,8 @@
 //! A durable server keeps its record through a restart, but not its count. So a quarantine follows
 //! if the server may evict, or if it has a notice. Entries end with a quarantine if the server
 //! can't evict, and has evicted nothing since its start: each valid lock was reclaimed in this run
-//! then, and still has its key. Processes of version 0.2.3 never end entries. The operator may
-//! change the policy at any time, but does not restart without it while an eviction is still
-//! unnoticed.
+//! then, and still has its key. The operator may change the policy at any time, but does not
+//! restart without it while an eviction is still unnoticed.
 //!
 //! These quarantines leave the counters and the incarnation in place, so that they do not stop
 //! processes that accept evictions. The server therefore still runs the votes of open connections,
@@ -61,8 +60,6 @@ pub struct Evictions {
 pub enum Version {
     /// It keeps entries, and ends them.
     New,
-    /// Version 0.2.3, which keeps entries.
-    Keeping,
     /// Version 0.2.2.
     Old,
 }
@@ -196,7 +193,7 @@ impl Evictions {
         state.recorded = state.evicted;
         let is_new = self.versions[client] != Version::Old;
         let begins = match state.notice {
-            Some(_) => !is_new && !self.has(Mutant::NoticeOutlastsOldProcess),
+            Some(_) => !is_new,
             None => has_evicted,
         };
         if begins || is_suspect {
@@ -478,7 +475,6 @@ impl Protocol for Evictions {
         let name = |client: usize| {
             let version = match self.versions[client] {
                 Version::New => "",
-                Version::Keeping => " (0.2.3)",
                 Version::Old => " (0.2.2)",
             };
             format!("{}{version}", ["A", "B", "C"][client])
