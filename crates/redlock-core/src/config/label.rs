@@ -1,5 +1,7 @@
 //! The label of this process, which others see on the keys that it holds.
 
+use gethostname::gethostname;
+
 use crate::config::ConfigError;
 use crate::token::{MAX_LABEL_LEN, is_label};
 
@@ -23,10 +25,11 @@ pub(crate) fn check_label(label: &str) -> Result<(), ConfigError> {
 /// Returns the default label, which consists of the host name and the process id.
 pub(super) fn default_label() -> String {
     let process = std::process::id();
-    match host_name() {
-        Some(host) => label_of_host(&host, process),
-        None => format!("pid/{process}"),
+    let host = gethostname();
+    if host.is_empty() {
+        return format!("pid/{process}");
     }
+    label_of_host(&host.to_string_lossy(), process)
 }
 
 /// Replaces characters that a label can't have, and shortens the host name.
@@ -34,17 +37,6 @@ fn label_of_host(host: &str, process: u32) -> String {
     let process = format!("/{process}");
     let host = host.chars().map(|c| if c.is_ascii_graphic() && c != ':' { c } else { '-' });
     host.take(MAX_LABEL_LEN - process.len()).chain(process.chars()).collect()
-}
-
-#[cfg(target_os = "linux")]
-fn host_name() -> Option<String> {
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    (!name.is_empty()).then_some(name)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn host_name() -> Option<String> {
-    None
 }
 
 #[cfg(test)]
