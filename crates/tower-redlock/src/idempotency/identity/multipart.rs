@@ -27,6 +27,9 @@ pub(crate) fn parts<'b>(headers: &HeaderMap, body: &'b [u8]) -> Option<Vec<&'b [
 
 /// Returns the boundary. It has 1 to 70 characters, none of which is a semicolon (RFC 2046, section
 /// 5.1.1).
+///
+/// Stored fingerprints depend on the result. The `mime` crate would change them, because it refuses
+/// a space before a semicolon, and a boundary such as `----=_Part_1` without quotes.
 fn boundary(content_type: &str) -> Option<&str> {
     let mut parameters = content_type.split(';').map(str::trim);
     let essence = parameters.next()?;
@@ -57,6 +60,8 @@ mod tests {
         for (content_type, expected) in [
             ("multipart/form-data; boundary=a", Some("a")),
             ("Multipart/Mixed;charset=utf-8;BOUNDARY=\"a b:c\"", Some("a b:c")),
+            ("multipart/form-data ; boundary=a ; charset=utf-8", Some("a")),
+            ("multipart/form-data; boundary=----=_Part_1", Some("----=_Part_1")),
             ("multipart/form-data", None),
             ("multipart/form-data; boundary=", None),
             ("application/json; boundary=a", None),
