@@ -58,7 +58,7 @@ impl Token {
 
     /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the
     /// token's last six digits, so that `unlock` and `adopt` can find it. The token keeps the form
-    /// `label:<32 hex digits>`, which version 0.2.23 reads during a rolling deployment.
+    /// `label:<32 hex digits>`, which version 0.3.0 reads during a rolling deployment.
     pub(crate) fn naming_slot_of(self, key: &[u8]) -> Self {
         let is_digit = |byte: &&u8| byte.is_ascii_digit();
         let (rest, number) =

@@ -167,7 +167,7 @@ async fn errors_name_a_pool_in_words_and_no_majority_of_its_server() {
     }
 }
 
-/// Servers store it, and processes of version 0.2.23 compare it.
+/// Servers store it, and processes of the last release compare it.
 #[tokio::test]
 async fn the_stored_name_of_a_pool_never_changes() {
     for (path, set, stored) in [("", None, "pool:0/0"), ("2", Some(2), "pool:0/2")] {
