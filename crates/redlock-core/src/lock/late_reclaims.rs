@@ -21,10 +21,10 @@ use crate::protocol::votes::ServerAnswer;
 
 /// The reclaims of one lock that may arrive after its release, and the release that follows them.
 #[derive(Debug, Default)]
-pub(super) struct LateReclaims(Mutex<State>);
+pub(super) struct LateReclaims(Mutex<ReclaimRounds>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ReclaimRounds {
     reclaims: Vec<Arc<Round>>,
     release: Option<Arc<Round>>,
 }

@@ -27,17 +27,17 @@ pub(crate) const SHUTDOWN_GRACE: Duration = Duration::from_millis(250);
 
 /// The time for which the lanes of a [`Redlock`](crate::Redlock) may delay the end of a runtime.
 #[derive(Debug, Default)]
-pub(crate) struct ShutdownGrace(Mutex<State>);
+pub(crate) struct ShutdownGrace(Mutex<GraceState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct GraceState {
     /// The number of lanes that have a driver.
     driven: u32,
     /// The end of the grace period. The first lane that has releases to send sets it.
     until: Option<Instant>,
 }
 
-impl State {
+impl GraceState {
     /// Returns the end of the grace period, and starts the period if none is running.
     fn end(&mut self, now: Instant) -> Instant {
         // Ignore a grace period that is long over: it was for the shutdown of another runtime.

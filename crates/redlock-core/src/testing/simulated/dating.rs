@@ -4,10 +4,10 @@
 //! Simulated servers in the tests of users do not apply this rule, so a quarantine there always
 //! lasts one `max_ttl`.
 
-use super::server::{Accepted, Server, State};
+use super::server::{Accepted, Server, SimulatedState};
 use crate::protocol::op::{Op, OpenReason};
 use crate::quarantine::parameters::QuarantineParameters;
-use crate::quarantine::state::State as ServerState;
+use crate::quarantine::state::State;
 
 /// The state for backdating a server's quarantine to the start of the server.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(in crate::testing) struct Dating {
     pub(in crate::testing) early_openings: usize,
 }
 
-impl State {
+impl SimulatedState {
     pub(super) fn start_process(&mut self, micros: u64) {
         self.dating.canary_loaded_by = None;
         self.dataset.start_at(micros);
@@ -43,7 +43,7 @@ impl State {
         parameters: &QuarantineParameters,
         op: Op,
         micros: u64,
-    ) -> ServerState {
+    ) -> State {
         let voted = self.dataset.votes();
         let state = self.dataset.state(parameters, op, micros);
         let is_early = matches!(op, Op::Open { reason: OpenReason::Fresh, .. });
@@ -59,9 +59,9 @@ impl Server {
         &self,
         connection: Accepted,
         parameters: &QuarantineParameters,
-        reported: &ServerState,
+        reported: &State,
     ) -> Option<Op> {
-        let ServerState::Quarantined(quarantine) = reported else { return None };
+        let State::Quarantined(quarantine) = reported else { return None };
         let dating = &self.state.lock().dating;
         let is_new_to_locks = dating.is_on && dating.canary_loaded_by == Some(connection.number);
         (is_new_to_locks && !parameters.compares_clocks())

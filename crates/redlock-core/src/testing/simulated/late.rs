@@ -3,7 +3,7 @@
 
 use std::ops::AddAssign;
 
-use super::server::State;
+use super::server::SimulatedState;
 
 /// How often the clients of a cluster have used a connection again after its replies were late.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub(super) const fn of(state: &State) -> Self {
+    pub(super) const fn of(state: &SimulatedState) -> Self {
         Self { flushes: state.flushes, restarts: state.restarts, failovers: state.failovers }
     }
 }

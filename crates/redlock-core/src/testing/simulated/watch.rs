@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::message::Content;
-use super::server::{Accepted, Server, State};
+use super::server::{Accepted, Server, SimulatedState};
 use crate::key::Key;
 use crate::node::Watch;
 use crate::token::Token;
@@ -18,7 +18,7 @@ use crate::token::Token;
 /// Dropping the sender notifies the watch.
 pub(super) type Tracked = HashMap<Key, Vec<(Option<Token>, oneshot::Sender<()>)>>;
 
-impl State {
+impl SimulatedState {
     /// Notifies the watches of the keys that a message has changed.
     pub(super) fn notify(&mut self, executed: &Content, micros: u64) {
         let (Content::Votes { votes: batch, .. }
