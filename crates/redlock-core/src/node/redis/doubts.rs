@@ -14,10 +14,10 @@ use crate::cause::CauseKind;
 /// check. A connection remembers the count from its own handshake, and is in doubt as soon as the
 /// count has grown.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts(Mutex<State>);
+pub(crate) struct Doubts(Mutex<DoubtsState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct DoubtsState {
     /// The run id that a connection to the address has seen last.
     run_id: Option<Arc<str>>,
     count: u64,
