@@ -181,3 +181,10 @@ async fn the_aliases_and_the_writer_of_version_0_4_open() {
     needs(Optional::Redis7);
     opens_whole("released-0.4.0/aliases", Some("released"), 3).await;
 }
+
+/// The primary had many clients, and had lost its replica.
+#[tokio::test]
+async fn format_8_opens_with_the_mark_of_a_probe() {
+    needs(Optional::Redis7);
+    opens_whole("released-0.4.0/mark", Some("released"), 3).await;
+}
