@@ -1,7 +1,12 @@
-//! Databases that are copied, or fail over.
+//! Databases that are created, copied, or fail over.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
 
 use futures_util::future::join_all;
-use redlock_tests::{HANG, Postgres, PostgresAddress, eventually};
+use redlock_tests::{HANG, Postgres, PostgresAddress, clean_command, eventually};
 use sqlx::{AssertSqlSafe, raw_sql};
 
 use crate::support::{Database, Service, command};
@@ -28,7 +33,7 @@ async fn the_command_of_the_readme_copies_all_payments_of_a_running_service() {
 async fn a_database_of_the_released_version_keeps_its_payments() {
     let database = Database::sqlite();
     let file = database.url.strip_prefix("sqlite://").unwrap();
-    std::fs::write(file, include_bytes!("../../../../tests/data/released-0.2.0/payments.db"))
+    fs::write(file, include_bytes!("../../../../tests/data/released-0.2.0/payments.db"))
         .unwrap();
     let service = Service::start(&mut command(&database));
     let balance = async |account: &str| {
@@ -111,6 +116,46 @@ async fn a_service_that_is_not_ready_logs_the_error_of_its_database() {
     let _ = server.run("ALTER TABLE accounts RENAME TO gone");
 
     assert_eq!(service.get("/ready").await.status, 503);
-    let log = std::fs::read_to_string(log.path()).unwrap();
+    let log = fs::read_to_string(log.path()).unwrap();
     assert!(log.contains("the database is not ready") && log.contains("does not exist"), "{log}");
+}
+
+/// Starts the service under the usual `umask`, which lets all users read a new file.
+fn start_with_umask_022(service: &Command) -> Service {
+    let mut shell = clean_command("sh");
+    shell.args(["-c", r#"umask 022; exec "$0""#]).arg(service.get_program());
+    shell.envs(service.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    Service::start(&mut shell)
+}
+
+fn mode(file: impl AsRef<Path>) -> u32 {
+    fs::metadata(file).unwrap().permissions().mode() & 0o777
+}
+
+#[tokio::test]
+async fn only_its_user_can_read_a_database_that_the_service_creates() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("sqlite://{}/new%20payments.db?mode=rwc", folder.path().display());
+
+    let service = start_with_umask_022(&command(&Database::at(url)));
+
+    assert_eq!(service.pay("k", "alice", 1).await.status, 201);
+    for name in ["new payments.db", "new payments.db-wal", "new payments.db-shm"] {
+        assert_eq!(mode(folder.path().join(name)), 0o600, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_database_that_exists_keeps_its_mode_and_its_payments() {
+    let database = Database::sqlite();
+    let file = database.url.strip_prefix("sqlite://").unwrap();
+    fs::set_permissions(file, Permissions::from_mode(0o640)).unwrap();
+    let first = Service::start(&mut command(&database));
+    assert_eq!(first.pay("k", "alice", 1).await.status, 201);
+    drop(first);
+
+    let second = start_with_umask_022(&command(&Database::at(database.url.clone() + "?mode=rwc")));
+
+    assert_eq!(second.balance().await, (99_999, 1));
+    assert_eq!(mode(file), 0o640);
 }
