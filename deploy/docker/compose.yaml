@@ -47,7 +47,7 @@ services:
     command: [provision]
     environment:
       REDLOCK_SERVERS: "redis://locker:change-me@locks-1,redis://locker:change-me@locks-2,redis://locker:change-me@locks-3"
-      REDLOCK_KEY_PREFIX: "app:"
+      REDLOCK_KEY_PREFIX: "locks:"
       REDLOCK_FLEET: compose
 
 # Locks need no volume. The fencing counters do, if all three servers restart at once.

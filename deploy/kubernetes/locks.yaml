@@ -59,7 +59,7 @@ spec:
             - name: REDISCLI_AUTH
               valueFrom: { secretKeyRef: { name: locks, key: password } }
           # Ready means that the server grants locks: its record names the current replication id, and an id of the fencing counters.
-          # `app:` is the key prefix of the services, as in users.acl.
+          # Fill in the key prefix of the services below, as in users.acl. Without it, no pod becomes ready.
           # The next server must not stop until a restarted one has granted locks for 2 seconds, so the probe waits for that long.
           # `minReadySeconds` can't do that: evictions of pods ignore it, and with `Parallel`, so do updates in many versions of Kubernetes.
           # There is no liveness probe. A restart causes a quarantine, which is worse than a hang.
@@ -71,7 +71,7 @@ spec:
                 - sh
                 - -c
                 - |
-                  set -- $(valkey-cli --user locker hmget 'app:{redlock}:node' replid id)
+                  set -- $(valkey-cli --user locker hmget '{{prefix}}{redlock}:node' replid id)
                   [ -n "$2" ] && valkey-cli --user locker info replication | grep -q "^master_replid:$1" && sleep 2
           volumeMounts:
             - { name: config, mountPath: /etc/redis, readOnly: true }

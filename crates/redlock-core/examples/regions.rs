@@ -24,12 +24,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .auth(password.as_str())
     });
     let config = Config::servers(regions)
-        .key_prefix("shop:")
+        .key_prefix("locks:")
         .ttl(Duration::from_secs(30))
         // A majority needs two regions, so the deadline has to cover the round trip to another
         // region.
         .server_deadline(Duration::from_millis(400))
-        .key_prefix("billing:")
         .build()?;
 
     let redlock = Redlock::new(config);

@@ -1,7 +1,7 @@
 //! A job that many machines want to run, and only one at a time.
 //!
 //! Set `REDLOCK_SERVERS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003` and
-//! `REDLOCK_KEY_PREFIX=worker:`, and
+//! `REDLOCK_KEY_PREFIX=locks:`, and
 //! run `cargo run -p redlock-core --example worker` in several terminals. If one is stopped or
 //! killed, another one takes over. On new servers, the job starts after a quarantine of 30 seconds.
 

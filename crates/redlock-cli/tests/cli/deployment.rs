@@ -54,7 +54,8 @@ fn as_locker(server: &RedisServer) -> String {
 }
 
 fn settings(servers: &[RedisServer]) -> Config {
-    let config = Config::servers(servers.iter().map(as_locker)).key_prefix("app:").max_ttl(MAX_TTL);
+    let config =
+        Config::servers(servers.iter().map(as_locker)).key_prefix("locks:").max_ttl(MAX_TTL);
     config.ttl(MAX_TTL).server_deadline(SERVER_DEADLINE).build().unwrap()
 }
 
@@ -161,7 +162,8 @@ impl<'c> Probe<'c> {
 async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
     needs(Optional::Valkey);
 
-    let documents: Vec<Value> = serde_saphyr::from_multiple(KUBERNETES).unwrap();
+    let manifest = KUBERNETES.replace("{{prefix}}", "locks:");
+    let documents: Vec<Value> = serde_saphyr::from_multiple(&manifest).unwrap();
     let set = &find(&documents, "StatefulSet")["spec"];
     let container = &set["template"]["spec"]["containers"][0];
     let mounts = container["volumeMounts"].as_array().unwrap();

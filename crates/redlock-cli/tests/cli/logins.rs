@@ -13,14 +13,14 @@ const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 /// A lock that a service holds on the server with this URL. It outlasts all tries to release it, so
 /// that an expired key does not look like a released one.
 async fn lock(url: &str) -> (Redlock, Guard) {
-    let config = Config::servers([url]).safety(Safety::Plain).key_prefix("app:").label("web-1");
+    let config = Config::servers([url]).safety(Safety::Plain).key_prefix("locks:").label("web-1");
     let redlock = Redlock::new(config.server_deadline(DEADLINE).build().unwrap());
     let guard = redlock.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     (redlock, guard)
 }
 
 fn with_url(fleet: &Fleet, url: &str, arguments: &[&str]) -> Command {
-    let servers = ["--key-prefix", "app:", "--servers", url];
+    let servers = ["--key-prefix", "locks:", "--servers", url];
     redlock(fleet, &[&servers, arguments].concat())
 }
 
@@ -29,7 +29,7 @@ const RELEASE: [&str; 4] = ["release", "job", "--force", "--yes"];
 /// Releases the lock. If the first answer is late, the second try finds the key free.
 async fn release_by_force(fleet: &Fleet, url: &str) {
     let released = answered(|| with_url(fleet, url, &RELEASE)).await;
-    let value = fleet[0].get("app:job").await;
+    let value = fleet[0].get("locks:job").await;
     assert_eq!(released.code, Some(0), "{url}: {released:?}");
     assert_eq!(value, None, "{url}: {released:?}");
 }

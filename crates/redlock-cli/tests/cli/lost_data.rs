@@ -23,7 +23,7 @@ impl Loss {
     async fn of_lock(users: &str, ttl: Duration, max_ttl: Duration) -> Self {
         let fleet = Fleet::start_with(1, RedisServer::options().acl_file(users)).await;
         let url = format!("redis://locker:change-me@127.0.0.1:{}", fleet[0].port());
-        let config = Config::servers([&url]).key_prefix("app:").ttl(ttl).max_ttl(max_ttl);
+        let config = Config::servers([&url]).key_prefix("locks:").ttl(ttl).max_ttl(max_ttl);
         let service = Redlock::new(config.server_deadline(DEADLINE).build().unwrap());
         provision(&service).await;
         let _held = service.lock("job").wait(HANG).await.unwrap();
@@ -31,7 +31,7 @@ impl Loss {
         let loss = Self { fleet, url, max_ttl, service, _held };
         eventually(HANG, "the service's record", async || {
             let _quarantined = loss.service.ready().await;
-            loss.fleet[0].try_run("EXISTS app:{redlock}:node").await == Ok(1)
+            loss.fleet[0].try_run("EXISTS locks:{redlock}:node").await == Ok(1)
         })
         .await;
         loss
@@ -39,7 +39,7 @@ impl Loss {
 
     fn redlock(&self, arguments: &[&str]) -> Command {
         let mut command = with_servers(&self.fleet, arguments);
-        command.env("REDLOCK_SERVERS", &self.url).env("REDLOCK_KEY_PREFIX", "app:");
+        command.env("REDLOCK_SERVERS", &self.url).env("REDLOCK_KEY_PREFIX", "locks:");
         command.env("REDLOCK_MAX_TTL", format!("{}s", self.max_ttl.as_secs()));
         command
     }
@@ -54,7 +54,7 @@ async fn provision_waits_for_the_next_renewal_and_refuses() {
     let loss = Loss::of_lock(USERS, Duration::from_secs(30), LONG_TTL).await;
     let refused = loss.answer(&["provision"]).await;
     assert_eq!(refused.code, Some(75), "{refused:?}");
-    assert!(refused.stderr.contains("app:job is locked"), "{refused:?}");
+    assert!(refused.stderr.contains("locks:job is locked"), "{refused:?}");
 
     let report = ended(loss.redlock(&["doctor"])).await;
     assert_eq!(report.code, Some(69), "{report:?}");

@@ -44,10 +44,13 @@ fn user<'u>(users: &'u str, name: &str) -> (&'u str, &'u str) {
 }
 
 #[tokio::test]
-async fn redis_does_not_start_until_each_user_has_a_password() {
-    let with_password = |name| SHIPPED.replace(user(SHIPPED, name).0, ">my-own");
+async fn redis_does_not_start_until_both_passwords_and_the_prefix_are_filled_in() {
+    let values =
+        [("#OPERATOR_PASSWORD", ">a"), ("#LOCKER_PASSWORD", ">b"), ("#KEY_PATTERN", "~locks:*")];
 
-    for users in [SHIPPED.into(), with_password("operator"), with_password("locker")] {
+    for (forgotten, _) in values {
+        let filled_in = values.iter().filter(|(placeholder, _)| *placeholder != forgotten);
+        let users = filled_in.fold(SHIPPED.to_owned(), |users, (from, to)| users.replace(from, to));
         let folder = tempfile::tempdir().unwrap();
         let mut server = start(folder.path(), &users);
 
@@ -74,6 +77,7 @@ async fn the_commands_of_the_readme_give_each_user_a_password_that_works() {
         let password = user(&users, name).0.strip_prefix('>').unwrap();
         assert_eq!(ping(folder.path(), name, password).await, "PONG\n");
     }
+    assert!(user(&users, "locker").1.contains(" ~locks:* "), "{users}");
     assert_ne!(user(&users, "operator").0, user(&users, "locker").0);
 }
 
@@ -85,6 +89,8 @@ fn the_line_in_the_guide_has_the_placeholder_of_the_shipped_file() {
 /// Other tests run on the file of Compose.
 #[test]
 fn the_user_of_compose_has_the_shipped_permissions() {
-    assert_eq!(user(OF_COMPOSE, "locker").1, user(SHIPPED, "locker").1);
+    let shipped = SHIPPED.replace("#KEY_PATTERN", "~locks:* ~{locks}:*");
+
+    assert_eq!(user(OF_COMPOSE, "locker").1, user(&shipped, "locker").1);
     assert_eq!(OF_COMPOSE.lines().next(), SHIPPED.lines().next());
 }

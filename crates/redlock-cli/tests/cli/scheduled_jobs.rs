@@ -208,6 +208,34 @@ async fn all_files_start_the_job_at_the_same_time_in_any_time_zone() {
     assert_eq!(String::from_utf8(starts.stdout).unwrap(), format!("{}\n", 3 * 60 * 60));
 }
 
+#[tokio::test]
+async fn no_file_runs_its_job_until_the_prefix_is_filled_in() {
+    let fleet = Fleet::start(1).await;
+    let cron_job = cron_job();
+    let container = &cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    let mut variables = container["env"].as_array().unwrap().iter();
+    let in_cluster = variables.find(|variable| variable["name"] == "REDLOCK_KEY_PREFIX").unwrap();
+
+    for prefix in [
+        setting(CRONTAB, "REDLOCK_KEY_PREFIX").unwrap(),
+        setting(SERVICE, "Environment=REDLOCK_KEY_PREFIX").unwrap(),
+        in_cluster["value"].as_str().unwrap(),
+    ] {
+        let job = |prefix: &str| {
+            let mut job = redlock(&fleet, &["run", "job", "--", "echo", "ran"]);
+            job.env("REDLOCK_KEY_PREFIX", prefix);
+            job
+        };
+
+        let unchanged = ended(job(prefix)).await;
+        let filled_in = answered(|| job(&prefix.replace("{{prefix}}", "locks:"))).await;
+
+        assert_eq!(unchanged.code, Some(64), "{unchanged:?}");
+        assert!(unchanged.stderr.contains("not filled in"), "{unchanged:?}");
+        assert_eq!(filled_in.stdout, "ran\n", "{filled_in:?}");
+    }
+}
+
 #[test]
 fn a_lock_server_starts_after_the_clock_of_its_machine_was_set() {
     assert_eq!(setting(REDIS_SERVER, "After"), Some("time-sync.target"));
@@ -234,7 +262,8 @@ fn schedulers_start_the_job_within_two_fifths_of_min_hold() {
 
 #[test]
 fn the_readme_has_the_crontab_that_is_tested() {
-    let mut variables = CRONTAB.lines().filter(|line| line.starts_with("REDLOCK_"));
+    let crontab = CRONTAB.replace("{{prefix}}", "locks:");
+    let mut variables = crontab.lines().filter(|line| line.starts_with("REDLOCK_"));
     assert!(variables.clone().any(|line| line.starts_with("REDLOCK_KEY_PREFIX=")));
     assert!(variables.all(|line| README.contains(&format!("\n{line}\n"))));
 

@@ -14,7 +14,7 @@ use crate::config::server::{CheckedServer, Server};
 ///     Group::named("eu", ["redis://eu-1", "redis://eu-2", "redis://eu-3"]),
 ///     Group::named("us", ["redis://us-1", "redis://us-2", "redis://us-3"]),
 /// ])
-/// .key_prefix("shop:")
+/// .key_prefix("locks:")
 /// .build()?;
 /// assert_eq!(config.groups().count(), 2);
 /// # Ok::<(), redlock_core::config::ConfigError>(())

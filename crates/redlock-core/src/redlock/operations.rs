@@ -97,7 +97,7 @@ impl Redlock {
     ///
     /// let old = [Group::named("eu", ["redis://eu-1"])];
     /// let new = [Group::named("eu", ["redis://eu-1"]), Group::named("us", ["redis://us-1"])];
-    /// let config = Config::cluster(new).key_prefix("shop:").previous(old).epoch(1).build()?;
+    /// let config = Config::cluster(new).key_prefix("locks:").previous(old).epoch(1).build()?;
     /// let redlock = Redlock::connect(config).await?;
     /// redlock.finish_resharding().await?;
     /// # Ok(()) }

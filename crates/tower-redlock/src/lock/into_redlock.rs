@@ -10,7 +10,7 @@ use redlock_core::Redlock;
 /// use tower_redlock::redlock_core::{Config, Redlock};
 /// use tower_redlock::{RedlockLayer, key};
 ///
-/// let config = Config::servers(["redis://redis.example.com"]).key_prefix("shop-locks:");
+/// let config = Config::servers(["redis://redis.example.com"]).key_prefix("locks:");
 /// let redlock = Redlock::new(config.build()?);
 /// let layer = RedlockLayer::new(redlock, key::path());
 /// # assert!(format!("{layer:?}").contains("RedlockLayer"));

@@ -33,8 +33,7 @@ async fn the_command_of_the_readme_copies_all_payments_of_a_running_service() {
 async fn a_database_of_the_released_version_keeps_its_payments() {
     let database = Database::sqlite();
     let file = database.url.strip_prefix("sqlite://").unwrap();
-    fs::write(file, include_bytes!("../../../../tests/data/released-0.2.0/payments.db"))
-        .unwrap();
+    fs::write(file, include_bytes!("../../../../tests/data/released-0.2.0/payments.db")).unwrap();
     let service = Service::start(&mut command(&database));
     let balance = async |account: &str| {
         service.get(&format!("/accounts/{account}")).await.body["balance_cents"].as_i64()

@@ -292,19 +292,27 @@ async fn the_simulated_provider_can_be_told_to_fail() {
     assert_eq!(provider.post("/charges", "k", &other).await.status, 422);
 }
 
+const UNIT: &str = include_str!("../../../../deploy/systemd/payments.service");
+
 /// The service needs 5 seconds for its locks after the grace period.
 #[test]
 fn the_systemd_unit_waits_for_the_grace_period_and_the_release_of_locks() {
-    const UNIT: &str = include_str!("../../../../deploy/systemd/payments.service");
     let value = |name: &str| UNIT.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     let seconds = |text: &str| text.trim_end_matches('s').parse::<u32>().unwrap();
 
     assert!(seconds(value("TimeoutStopSec=")) > seconds(value("Environment=PAYMENTS_GRACE=")) + 5);
+}
 
-    let variables =
-        UNIT.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
-    let variables = variables.chain([("REDLOCK_SERVERS", "redis://locks")]);
-    assert!(Config::from_vars(variables).unwrap().build().is_ok());
+#[test]
+fn the_systemd_unit_has_valid_settings_only_when_its_prefix_is_filled_in() {
+    let config = |unit: &str| {
+        let variables =
+            unit.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
+        Config::from_vars(variables.chain([("REDLOCK_SERVERS", "redis://locks")]))?.build()
+    };
+
+    assert_eq!(config(UNIT).unwrap_err().field(), "REDLOCK_KEY_PREFIX");
+    assert!(config(&UNIT.replace("{{prefix}}", "locks:")).is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -134,9 +134,9 @@ async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
         Ok::<_, Infallible>(Credentials::new("s3cret").expires_in(Duration::from_secs(1)))
     });
 
-    let owner = cluster.owner("{app}:").await;
+    let owner = cluster.owner("{locks}:").await;
     for server in [from_file, provided] {
-        let redlock = redlock(guarded_config([server]).key_prefix("{app}:"));
+        let redlock = redlock(guarded_config([server]).key_prefix("{locks}:"));
         provision(&redlock).await;
         locks_and_releases(&redlock).await;
         let expected = ("owner", format!("localhost:{}", cluster[owner].port()));

@@ -19,7 +19,7 @@ fn as_locker(url: String) -> Server {
 
 async fn takes_locks(servers: Vec<Server>) {
     let config = Config::servers(servers)
-        .key_prefix("app:")
+        .key_prefix("locks:")
         .server_deadline(Duration::from_secs(2))
         .build()
         .unwrap();

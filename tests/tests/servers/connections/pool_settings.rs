@@ -98,7 +98,8 @@ async fn the_database_of_a_customizer_can_be_set_for_a_user_who_may_not_ask_for_
     let users = include_str!("../../../../deploy/docker/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}/", server.port());
-    let redlock = |server| Redlock::new(plain_config([server]).key_prefix("app:").build().unwrap());
+    let redlock =
+        |server| Redlock::new(plain_config([server]).key_prefix("locks:").build().unwrap());
     let pooled = redlock(Server::from(pool(&url, Some(2))).database(2));
 
     let _held = locked(&pooled).await;

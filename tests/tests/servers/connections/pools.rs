@@ -90,7 +90,8 @@ async fn many_releases_use_only_the_rights_of_the_pools_user() {
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}/", server.port());
     let server_pool = Server::from(pool(&url).await);
-    let redlock = Redlock::new(Config::servers([server_pool]).key_prefix("app:").build().unwrap());
+    let redlock =
+        Redlock::new(Config::servers([server_pool]).key_prefix("locks:").build().unwrap());
     provision(&redlock).await;
 
     server.run(&["ACL", "LOG", "RESET"]).await;

@@ -91,7 +91,7 @@ impl Server {
     ///         Ok::<_, std::io::Error>(Credentials::new(token).expires_in(Duration::from_secs(900)))
     ///     }
     /// });
-    /// let config = Config::servers([server]).key_prefix("shop:").build()?;
+    /// let config = Config::servers([server]).key_prefix("locks:").build()?;
     /// # assert!(!format!("{config:?}").contains("s3cret"));
     /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```

@@ -29,7 +29,7 @@ impl Server {
     ///
     /// let sentinels = ["redis://s1:26379", "redis://s2:26379", "redis://s3:26379"];
     /// let primary = Server::sentinel("mymaster", sentinels).username("locker").auth("secret");
-    /// let config = Config::servers([primary]).key_prefix("shop:").build()?;
+    /// let config = Config::servers([primary]).key_prefix("locks:").build()?;
     /// assert_eq!(config.groups().next().unwrap().1, ["mymaster/0"]);
     /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```

@@ -662,7 +662,7 @@ async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
     let records =
-        RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap().key_prefix("app:");
+        RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap().key_prefix("locks:");
 
     check_store(&records, id(1), id(2)).await;
 
