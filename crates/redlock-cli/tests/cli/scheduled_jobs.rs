@@ -93,6 +93,20 @@ async fn one_machine_runs_the_job_of_each_file_on_the_first_night() {
 }
 
 #[tokio::test]
+async fn the_job_of_each_file_keeps_out_a_machine_that_is_half_an_hour_late() {
+    for command in commands() {
+        let fleet = Fleet::start(1).await;
+        let provisioned = answered(|| with_servers(&fleet, &["--max-ttl", MAX_TTL, "provision"]));
+        assert_eq!(provisioned.await.code, Some(0));
+
+        assert_eq!(night(&command, &fleet).await, 1);
+
+        let left = fleet[0].pttl("nightly-report").await;
+        assert!(left > Some(Duration::from_secs(30 * 60)), "{command}: {left:?}");
+    }
+}
+
+#[tokio::test]
 async fn one_machine_runs_the_job_after_one_and_after_three_servers_restarted() {
     let [crontab, ..] = &commands();
     let night_after = async |restarted| {
