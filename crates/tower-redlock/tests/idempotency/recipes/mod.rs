@@ -24,6 +24,7 @@ mod own_keys;
 mod own_middleware;
 #[cfg(feature = "bb8-redis")]
 mod pool;
+mod readme_payment;
 mod recovery;
 mod rendered_errors;
 #[cfg(feature = "postgres")]
