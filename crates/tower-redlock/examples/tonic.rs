@@ -71,9 +71,9 @@ pub(crate) fn layers<T: RecordStore>(
         .optional()
         .log_requests(true)
         .keep_for(Duration::MAX)
-        .wait(Duration::from_secs(10))
+        .wait(Duration::from_secs(15))
         .finish_within(Duration::from_secs(60))?;
-    let lock = RedlockLayer::scope_only(redlock.clone()).wait(Duration::from_secs(10));
+    let lock = RedlockLayer::scope_only(redlock.clone()).wait(Duration::from_secs(15));
     Ok((once, lock))
 }
 

@@ -113,7 +113,7 @@ fn shop(state: &AppState, sessions: SessionManagerLayer<MemoryStore>) -> Router 
     let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
     let once = once.caller(|_: &Parts| "alice");
     // The recipe begins.
-    let once = once.key_from("the field `key`", form_key).wait(Duration::from_secs(10));
+    let once = once.key_from("the field `key`", form_key).wait(Duration::from_secs(15));
     // The recipe ends.
     // The recipe begins.
     let once = once.on_rejection(refusal_page);

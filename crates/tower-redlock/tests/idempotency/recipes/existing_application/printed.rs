@@ -34,7 +34,7 @@ fn app(state: AppState, redlock: &Redlock, records: SqlRecords) -> Result<Router
         .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone())) // users share no responses
-        .wait(Duration::from_secs(10)) // a retry waits for its running first attempt
+        .wait(Duration::from_secs(15)) // a retry waits for its running first attempt
         .log_requests(true) // paths and callers are logged, so they must hold no secret
         .on_rejection(api_error)
         .keep_for(Duration::MAX); // never forget a withdrawal
@@ -128,7 +128,7 @@ fn transfers<T: 'static>(
         .finish_within(Duration::from_secs(60))?;
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone()))
-        .wait(Duration::from_secs(10))
+        .wait(Duration::from_secs(15))
         .log_requests(true)
         .on_rejection(api_error)
         .keep_for(Duration::MAX)
