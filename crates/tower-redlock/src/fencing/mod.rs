@@ -71,8 +71,7 @@
 //! ```
 //!
 //! The layer checks a request when it arrives, and when its body ends. It can't stop a handler that
-//! writes the body piece by piece, or that passed both checks and was then paused. Nor does it see
-//! the end of a body of another type than axum's, such as that of tonic.
+//! writes the body piece by piece, or that passed both checks and was then paused.
 //! To cover these cases, let the database check the token in the transaction that writes; see
 //! [`redlock_core::fencing`]. Such a handler needs no layer. It reads the [`token`] from the
 //! headers, and responds with [`Rejection::stale_token`] if the database refuses the write.
