@@ -52,7 +52,6 @@ pub mod default_mode {}
 /// [jobs]: crate::guide::scheduled_jobs
 /// [leader]: crate::guide::leader_election#blocking-work
 /// [quarantine]: crate::guide::default_mode
-/// [stalls]: crate::guide::servers#a-server-that-stalls
 #[doc = include_str!("timing.md")]
 ///
 /// ## In the API

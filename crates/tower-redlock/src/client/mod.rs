@@ -34,8 +34,51 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The [guide](crate::guide::client) lists the responses that lead to a retry, and has the code for
-//! hyper and reqwest.
+//! The [guide](crate::guide::client) has the code for hyper and reqwest, and says what to do after the
+//! last attempt.
+//!
+//! # Responses that lead to a retry
+//!
+//! The layer retries if another attempt can have a different result. The *type* of a response is a
+//! field of its *problem details*, the JSON body of an error (RFC 9457).
+//!
+//! | the last attempt ended with | retry |
+//! |---|---|
+//! | an error of the HTTP client, such as a refused or lost connection | yes |
+//! | no response within the `try_timeout` | yes |
+//! | a small response with a truncated body, whatever its status | yes |
+//! | 408, 423, 429, 502, 503, 504, or Cloudflare's 520 to 524 | yes, unless a row below applies |
+//! | 409, unless its type is `outcome-unknown` | if the request has an `Idempotency-Key`, or the response has a `Retry-After` |
+//! | a 500 of type `lock-lost` or `closing`, which means that the service stopped the handler | if the request has an `Idempotency-Key`, unless a row below applies |
+//! | a complete stored response, which has `Idempotent-Replayed` or `Idempotency-Expires-In`, whatever its status | no, because a retry would get the same response |
+//! | a complete problem whose type ends in `outcome-unknown`, whatever its status | no, because the service itself does not know whether the work was done |
+//! | a problem with `"retry_repeats_work": true`, which means that a lock was refused or lost after work that no `IdempotencyLayer` records | only for a safe method, such as `GET` |
+//! | a 423 without `Retry-After`, for a request without a key | only for a safe method |
+//! | any other response, such as a 422 | no |
+//!
+//! A service that replaces the problem details, with `on_rejection` or its own error type, sends neither
+//! a type nor `retry_repeats_work`. The layer then goes by the status and the headers alone, and can
+//! repeat work that came before a refused lock.
+//!
+//! Before each retry, the layer waits for the time in `retry_after_ms` or `Retry-After`, plus a random
+//! delay. If that wait does not fit into the `timeout`, it returns the response at once. Cloudflare
+//! asks for up to 120 seconds, so a service behind it needs a `timeout` of some minutes.
+//!
+//! # Requests that are sent only once
+//!
+//! | request | sent |
+//! |---|---|
+//! | `POST`, `PATCH`, or the methods that you set with `methods` | repeatedly, with an `Idempotency-Key` |
+//! | `GET`, `HEAD`, `OPTIONS`, `TRACE`, `PUT`, `DELETE`, and `QUERY` from `http` 1.5 on | repeatedly and without a new key, because HTTP defines these methods as idempotent |
+//! | any other method | once |
+//! | a body of unknown length, such as a stream or a multipart form of reqwest, or of more than 2 MiB (`max_body`) | once, because the layer does not keep such a body in memory |
+//!
+//! # Lost responses
+//!
+//! A connection can end within the response body. So the layer reads a body of up to 64 KiB before it
+//! returns the response. A body of unknown length may be a stream, so it reads that for at most 250 ms,
+//! and nothing of a `text/event-stream` or `application/x-ndjson`. If a body fails later, your code
+//! gets the error.
 
 mod answer;
 mod body;

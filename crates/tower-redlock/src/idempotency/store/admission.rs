@@ -56,6 +56,21 @@ const SMALL_BODY: usize = 16 << 10;
 /// `SqlRecords` and `RedisRecords` have such a queue. To give your own store one, keep an
 /// `Admission` in it, and return that from
 /// [`RecordStore::admission`](crate::idempotency::RecordStore::admission).
+///
+/// # How the queue works
+///
+/// - Only a limited number of lookups run at a time. In each instance, the limit is the number of
+///   connections in the pool of `SqlRecords`, or 512 with `RedisRecords`. The instance lowers its limit
+///   while lookups take more than two seconds, for example because several instances share the store.
+///   The limit never falls below two, however many instances share a slow database.
+/// - A duplicate waits like a new request, because the layer recognizes a duplicate only by its
+///   lookup.
+/// - A store that answers nothing counts as down. A waiting request checks every 5 seconds whether
+///   the store has answered any lookup in that time. If it has not, the request gets its 503 without
+///   waiting for the full 15 seconds.
+/// - Waiting requests keep their bodies in memory. While those bodies exceed 256 MiB together, the
+///   queue accepts only requests with a body of up to 16 KiB. A larger request that would have to wait
+///   gets the 503 at once. So a burst of uploads can't keep ordinary payments out.
 pub struct Admission {
     max_lookups: usize,
     queue: Mutex<Queue>,
