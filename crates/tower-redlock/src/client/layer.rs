@@ -11,7 +11,7 @@ use tower_service::Service;
 
 use super::body::ResponseBody;
 use super::error::RetryError;
-use super::sender::{Sender, Settings};
+use super::sender::{RetrySettings, Sender};
 use crate::{BoxError, BoxFuture};
 
 /// Retries a request if its response was lost or truncated, or has a temporary status such as 423
@@ -63,7 +63,7 @@ use crate::{BoxError, BoxFuture};
 #[derive(Clone, Debug, Default)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct RetryLayer {
-    settings: Settings,
+    settings: RetrySettings,
 }
 
 impl RetryLayer {
@@ -143,7 +143,7 @@ impl<S> Layer<S> for RetryLayer {
 #[derive(Clone, Debug)]
 pub struct RetryService<S> {
     inner: S,
-    settings: Settings,
+    settings: RetrySettings,
 }
 
 impl<S, ReqBody, ResBody> Service<Request<ReqBody>> for RetryService<S>

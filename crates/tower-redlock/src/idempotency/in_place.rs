@@ -32,7 +32,7 @@ pub(super) async fn in_time_or_later<T: 'static>(
     let unanswered = waiting.unanswered.insert(Unanswered {
         write: Box::pin(write),
         finish,
-        locked: scope.keep_until_dropped(keeps_locks),
+        keeps_locks,
         span: Span::current(),
     });
     let written = timeout(STORE_WAIT, &mut unanswered.write).await.ok()?;
@@ -43,7 +43,7 @@ pub(super) async fn in_time_or_later<T: 'static>(
 struct Unanswered<T, F> {
     write: Write<T>,
     finish: F,
-    locked: oneshot::Sender<()>,
+    keeps_locks: Duration,
     /// The span in which the write began. An outer layer need not enter it to drop a request.
     span: Span,
 }
@@ -55,13 +55,15 @@ struct MoveOnDrop<'s, T, F: FnOnce(Write<T>) -> BoxFuture<()>> {
 
 impl<T, F: FnOnce(Write<T>) -> BoxFuture<()>> Drop for MoveOnDrop<'_, T, F> {
     fn drop(&mut self) {
-        let Some(Unanswered { write, finish, locked, span }) = self.unanswered.take() else {
+        let Some(Unanswered { write, finish, keeps_locks, span }) = self.unanswered.take() else {
             return;
         };
         if Handle::try_current().is_err() {
             return;
         }
-        let finishing = finish(write).map(|()| drop(locked));
+        let (writing, written) = oneshot::channel::<()>();
+        self.scope.release_after(async move { drop(timeout(keeps_locks, written).await) });
+        let finishing = finish(write).map(|()| drop(writing));
         span.in_scope(|| self.scope.detached().spawn(finishing));
     }
 }

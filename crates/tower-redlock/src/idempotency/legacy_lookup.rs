@@ -16,7 +16,7 @@ use super::identity::legacy::LegacyIds;
 use super::identity::legacy::owner::is_copy;
 use super::identity::record_id::RecordId;
 use super::identity::request::Identity;
-use super::settings::Settings;
+use super::settings::RecordSettings;
 use super::store::Entry;
 use super::store::erased::Store;
 use super::store::record::Record;
@@ -34,7 +34,11 @@ pub(super) struct LegacyLookup {
 
 impl LegacyLookup {
     /// Returns `None` if the request can have no other id than that of `own`.
-    pub(super) fn new(settings: &Settings, parts: &Parts, own: &Identity) -> Option<Arc<Self>> {
+    pub(super) fn new(
+        settings: &RecordSettings,
+        parts: &Parts,
+        own: &Identity,
+    ) -> Option<Arc<Self>> {
         let ids = settings.legacy_ids(parts, &own.key).filter(|ids| ids.usual != own.id)?;
         Some(Arc::new(Self { own: own.clone(), ids }))
     }

@@ -1,8 +1,8 @@
 //! What all layers and servers of one `Redlock` share, so that a shutdown waits for their requests.
 //!
-//! A request can start these tasks:
+//! A lock layer can start these tasks for a request:
 //!
-//! - **A moved handler** (`lock/finish.rs`) finishes a request that was dropped under a lock, with
+//! - **A moved handler** (`lock/run/finish.rs`) finishes a request that was dropped under a lock, with
 //!   `Disconnect::Finish`. It ends with its response, a lost lock, `max_hold` or a cut body, or when
 //!   no older one has returned for 30 seconds. `serve` waits for it.
 //! - **A detached handler** (`lock/handle.rs`) finishes a request whose client has left. Each
@@ -10,30 +10,14 @@
 //!   `max_hold`, and `serve` waits for it.
 //! - **The tracker of a response body** (`lock/detached.rs`) lets `serve` wait for that body. Each
 //!   response with `Hold::Body` starts one, and it ends with the body.
-//! - **The reader of a stored response** (`lock/read_on.rs`) finishes a stream whose client has left.
+//! - **The reader of a response** (`lock/run/stream.rs`) finishes a stream whose client has left.
 //!   It ends with the stream, with a lost lock of its layer or an outer one, or after 30 seconds.
 //!   `serve` waits for it.
 //! - **The discard of a request body** (`lock/unread.rs`) reads the rest of an HTTP/1 upload, so
 //!   that its connection stays usable. The drop of an unread body starts it. It ends with the body,
 //!   after 1 second, or after 16 MiB of a body whose size is unknown.
-//! - **A late write** (`idempotency/in_place.rs`) stores an attempt or a response for which its
-//!   request has stopped waiting. It ends with the answer of the store or after 2 minutes, and
-//!   `serve` waits for it.
-//! - **A late release** (`lock/scope/owner.rs`) keeps a request's lock after the request has ended,
-//!   because its record is still being written. The task ends when that write ends or the lease is
-//!   lost. If the write stores an attempt, the task ends after at most 30 seconds.
-//! - **A cleanup** (`idempotency/store/cleanup.rs`) deletes expired records. A request starts it,
-//!   at most once a minute. It ends with the last expired record, or when the store is dropped.
-//! - **A count** (`idempotency/store/overdue.rs`) finds the requests that have been unfinished for
-//!   15 minutes. A request starts it, at most once a minute. It ends with the answer of the store,
-//!   or after 5 seconds.
-//! - **The ping of a SQL connection** (`idempotency/store/sql/lent.rs`) waits for the answer to a
-//!   statement whose future was dropped. It ends with that answer, when the pool is closed, or
-//!   after 10 seconds.
-//! - **The return of a SQL connection** (`idempotency/store/sql/lent.rs`) gives a PostgreSQL
-//!   connection back to its pool, unless it passes to the next statement. The task ends when the
-//!   pool has run its `after_release` hook and has pinged the connection. If these two steps take
-//!   more than 4 seconds, the task closes the connection.
+//! - **A late release** (`lock/owner.rs`) keeps a request's lock after the request has ended, for
+//!   `LockScope::release_after`. It ends with the futures of that method, or when the lease is lost.
 
 use std::sync::Arc;
 
@@ -41,6 +25,7 @@ use tokio::sync::SetOnce;
 #[cfg(feature = "serve")]
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// The requests and the HTTP servers that a graceful shutdown waits for.
 #[derive(Default)]
@@ -52,6 +37,12 @@ pub(crate) struct Shutdown {
     pub(crate) closing: SetOnce<()>,
     #[cfg(feature = "serve")]
     pub(crate) servers: watch::Sender<Servers>,
+}
+
+/// Makes a graceful shutdown wait for a request that acquires or holds a lock, until it is dropped.
+pub(super) struct Counted {
+    pub(super) _by_redlock: TaskTrackerToken,
+    pub(super) _by_layer: Option<TaskTrackerToken>,
 }
 
 /// How many of the HTTP servers that share a `Redlock` are in each phase.

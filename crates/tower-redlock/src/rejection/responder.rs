@@ -25,7 +25,7 @@ type Render = Arc<dyn Fn(&Rejection) -> Response<RejectionBody> + Send + Sync>;
 /// of its rejections a clone.
 #[derive(Clone, Default)]
 pub(crate) struct Responder {
-    settings: Arc<Settings>,
+    settings: Arc<ResponderSettings>,
     /// The content type of a gRPC request.
     grpc: Option<Arc<HeaderValue>>,
     work: Option<Work>,
@@ -36,7 +36,7 @@ pub(crate) struct Responder {
 }
 
 #[derive(Clone, Default)]
-struct Settings {
+struct ResponderSettings {
     render: Option<Render>,
     problems: Option<String>,
     locked_status: Option<StatusCode>,

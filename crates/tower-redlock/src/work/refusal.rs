@@ -18,7 +18,7 @@ pub(super) enum Decision {
 
 /// Everything that the decision depends on.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Facts {
+pub(super) struct RefusalFacts {
     /// The handler's first lock was refused, and the handler has requested no other since.
     pub(super) is_refused: bool,
     /// The handler has called `begin_work` or `Rejection::after_work`.
@@ -34,7 +34,7 @@ pub(super) struct Facts {
     pub(super) mark: Option<Mark>,
 }
 
-impl Facts {
+impl RefusalFacts {
     /// The first matching case applies.
     pub(super) fn decide(&self) -> Decision {
         if !self.is_refused || self.has_worked || !self.is_error {

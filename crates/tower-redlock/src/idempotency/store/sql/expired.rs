@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::pool::Pool;
 use super::row;
-use super::run::State;
+use super::run::StoreState;
 use crate::BoxError;
 
 /// The minimum and maximum number of records that one statement deletes. With SQLite, requests and
@@ -26,13 +26,13 @@ const BATCH_WAIT: Duration = Duration::from_secs(30);
 const PAUSE_FACTOR: u32 = 9;
 
 /// Starts a cleanup if one is due.
-pub(super) fn delete_sometimes(pool: &Pool, state: &Arc<State>) {
+pub(super) fn delete_sometimes(pool: &Pool, state: &Arc<StoreState>) {
     state.cleanup.lock().start_if_due(|| delete(pool.clone(), Arc::downgrade(state)));
 }
 
 /// Deletes the expired records in batches, with pauses that leave most of the database's time to
 /// requests.
-async fn delete(pool: Pool, state: Weak<State>) -> Result<(), BoxError> {
+async fn delete(pool: Pool, state: Weak<StoreState>) -> Result<(), BoxError> {
     let now = row::now()?;
     let (smallest, largest) = BATCH_SIZES;
     let mut batch = smallest;

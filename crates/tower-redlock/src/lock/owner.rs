@@ -1,0 +1,210 @@
+//! The layer's side of a scope: it begins the scope, watches its locks, and releases them.
+
+use std::future::poll_fn;
+use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use futures_util::future::{FutureExt, join_all, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use http::request::Parts;
+use redlock_core::locks::{LeaseState, LostReason};
+use redlock_core::{Guards, Lease};
+use tokio::runtime::Handle;
+
+use super::request_state::RequestState;
+use super::settings::{Hold, LockSettings};
+use crate::{Boundary, BoxFuture};
+
+/// What a keeper adds to `RequestState::owners`, where an owner adds 1. They share one counter, so that
+/// exactly one of them sees that it is the last.
+const KEEPER: u64 = 1 << 32;
+
+/// An owner of the locks of a scope. Dropping the last owner or keeper ends the scope and releases
+/// the locks in the background.
+pub(super) struct ScopeOwner(Arc<RequestState>);
+
+impl ScopeOwner {
+    /// Begins the scope of a layer. `outer` is the request in the next lock layer further out.
+    pub(super) fn new(
+        settings: Arc<LockSettings>,
+        parts: &Parts,
+        outer: Option<Arc<RequestState>>,
+    ) -> Self {
+        Self(Arc::new(RequestState::new(settings, parts, outer)))
+    }
+
+    /// Returns a further owner of a scope, unless its locks are already released.
+    pub(super) fn unless_ended(request: &Arc<RequestState>) -> Option<Self> {
+        let one_more = |owners| (owners > 0).then_some(owners + 1);
+        request.owners.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).ok()?;
+        Some(Self(Arc::clone(request)))
+    }
+
+    pub(super) fn request(&self) -> &Arc<RequestState> {
+        &self.0
+    }
+
+    pub(super) fn settings(&self) -> &LockSettings {
+        &self.0.settings
+    }
+
+    pub(super) fn has_locks(&self) -> bool {
+        !self.0.held().is_empty()
+    }
+
+    /// Returns whether the handler of an inner layer also owns these locks.
+    pub(super) fn is_shared(&self) -> bool {
+        self.0.owners.load(Ordering::Acquire) % KEEPER > 1
+    }
+
+    /// Returns whether the body of the response is sent under these locks, because of [`Hold::Body`]
+    /// or a `Locked` argument that still lives.
+    pub(super) fn outlasts_response(&self) -> bool {
+        self.settings().hold == Hold::Body || self.0.owners.load(Ordering::Acquire) >= KEEPER
+    }
+
+    /// Returns a new owner for the locks of each outer layer. A handler that may outlive its
+    /// request keeps these owners, so that those locks stay held even if the outer layers are dropped.
+    pub(super) fn around(&self) -> Vec<Self> {
+        let own = |outer: &Arc<RequestState>| {
+            outer.owners.fetch_add(1, Ordering::Relaxed);
+            Self(Arc::clone(outer))
+        };
+        self.0.and_outer_shared().skip(1).map(own).collect()
+    }
+
+    /// Resolves when a lock of the scope is lost.
+    pub(super) fn lost(&self) -> impl Future<Output = LostReason> + Send + use<> {
+        let request = Arc::clone(&self.0);
+        async move {
+            // `leases` and `losses` live outside of the loop, so that each new lock adds one
+            // future, and the futures of the earlier locks are not built again.
+            let mut leases = Vec::<Lease>::new();
+            let mut losses = FuturesUnordered::new();
+            loop {
+                let mut added = pin!(request.added.notified());
+                // Register for the notification before reading the guards, so that a guard that is
+                // added in between is not missed.
+                added.as_mut().enable();
+                for guard in request.held().guards().skip(leases.len()) {
+                    let lease = guard.lease().clone();
+                    leases.push(lease.clone());
+                    losses.push(async move { lease.lost().await });
+                }
+                let any_lost = poll_fn(|cx| {
+                    // Check each lease against the clock at every poll. Right after the process was
+                    // suspended, a lease may have expired although its timer has not fired yet.
+                    let lost = leases.iter().find_map(|lease| match lease.state() {
+                        LeaseState::Lost(reason) => Some(reason),
+                        _ => None,
+                    });
+                    match (lost, losses.poll_next_unpin(cx)) {
+                        (Some(reason), _) | (_, Poll::Ready(Some(reason))) => Poll::Ready(reason),
+                        _ => Poll::Pending,
+                    }
+                });
+                tokio::select! {
+                    biased;
+                    reason = any_lost => return reason,
+                    () = added => {}
+                }
+            }
+        }
+    }
+
+    /// Ends the scope during this call, unless the scope has another owner or a keeper. The returned
+    /// future releases the locks, and waits until the releases are answered or have timed out.
+    pub(super) fn release(self) -> Boundary<'static, ()> {
+        let is_last = self.0.owners.load(Ordering::Acquire) == 1;
+        let keep_alive = self.0.held().keep_alive.clone();
+        let guards = if is_last { end(&self.0) } else { Guards::new(Vec::new()) };
+        // An outer layer would take the wait after a cut for one of the handler, and keep its keys.
+        let is_awaited = !self.0.is_body_cut() || !self.0.has_outer_lock();
+        Box::pin(async move {
+            if is_awaited {
+                guards.release().await;
+            }
+            drop(keep_alive);
+        })
+    }
+}
+
+/// Ends the scope, and returns the guards whose release the caller may await.
+fn end(request: &RequestState) -> Guards {
+    let mut held = request.held().end();
+    if let Some(held_for) = held.held_for() {
+        request.settings.state.hold_times.add(held_for);
+    }
+    let delays = mem::take(&mut held.release_after);
+    if delays.is_empty() {
+        return Guards::new(held.into_guards());
+    }
+    let of_layer = Guards::new(held.take_guards_of_layer());
+    let others = Guards::new(held.into_guards());
+    release_after(delays, of_layer, request);
+    others
+}
+
+/// Releases the guards once all `delays` have ended. Nobody waits for the replies.
+fn release_after(mut delays: Vec<BoxFuture<()>>, guards: Guards, request: &RequestState) {
+    let has_runtime = Handle::try_current().is_ok();
+    delays.retain_mut(|delay| has_runtime && delay.now_or_never().is_none());
+    if delays.is_empty() {
+        // One poll is enough to send the releases.
+        _ = guards.release().now_or_never();
+        return;
+    }
+    let releasing: BoxFuture<()> = Box::pin(async move {
+        // Stop waiting once all locks are lost, for example because they have reached `max_hold`.
+        let lost = join_all(guards.iter().map(|guard| guard.lease().lost()));
+        select(pin!(join_all(delays)), pin!(lost)).await;
+        guards.release().await;
+    });
+    request.settings.state.detached.spawn(releasing);
+}
+
+impl Drop for ScopeOwner {
+    fn drop(&mut self) {
+        let owners = self.0.owners.fetch_sub(1, Ordering::AcqRel);
+        if owners == 1 {
+            // Dropping the guards releases the locks in the background. `end` has already unlocked
+            // the mutex `held` by then.
+            drop(end(&self.0));
+        } else if owners % KEEPER == 1 {
+            // Only keepers are left. A shutdown does not wait for them, however the handler has ended.
+            let _counted = self.0.held().responded();
+        }
+    }
+}
+
+/// Keeps the locks of a scope for a `Locked` argument. Unlike a further owner, it is no sign that the
+/// handler goes on in another task.
+#[cfg(feature = "axum")]
+pub(super) struct Keeper(Arc<RequestState>);
+
+#[cfg(feature = "axum")]
+impl Keeper {
+    pub(super) fn new(request: &Arc<RequestState>) -> Self {
+        request.owners.fetch_add(KEEPER, Ordering::Relaxed);
+        Self(Arc::clone(request))
+    }
+}
+
+#[cfg(feature = "axum")]
+impl Clone for Keeper {
+    fn clone(&self) -> Self {
+        Self::new(&self.0)
+    }
+}
+
+#[cfg(feature = "axum")]
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        if self.0.owners.fetch_sub(KEEPER, Ordering::AcqRel) == KEEPER {
+            drop(end(&self.0));
+        }
+    }
+}

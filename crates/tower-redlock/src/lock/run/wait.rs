@@ -1,0 +1,143 @@
+//! A request's wait for a lock or a place, during which the time limits of its layers stand still.
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::Duration;
+
+use redlock_core::locks::LostReason;
+
+use super::timer::sleep;
+use super::watch::Erased;
+use crate::Boundary;
+use crate::lock::owner::ScopeOwner;
+use crate::lock::request_state::RequestState;
+use crate::lock::shutdown::ServerStops;
+use crate::rejection::Rejection;
+
+/// What a request waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::lock) enum Wait {
+    /// The inner service, which may be behind a concurrency limit.
+    Place,
+    /// The lock of a layer or an argument, with the `wait` of its layer.
+    Lock(Duration),
+    /// The first lock that the handler takes itself. The handler may have done work before.
+    LockOfHandler,
+}
+
+impl Wait {
+    /// A handler that began long after its client had left would have only the rest of its time.
+    fn ends_with_client(self) -> bool {
+        match self {
+            Self::Place => true,
+            Self::Lock(wait) => !wait.is_zero(),
+            Self::LockOfHandler => false,
+        }
+    }
+}
+
+/// The limit of one layer, which runs again when this value is dropped.
+struct Paused<'s> {
+    request: &'s RequestState,
+    /// The number of guards before the wait. A lock that the wait adds has its own limit.
+    guards: usize,
+    may_wait: Duration,
+}
+
+impl<'s> Paused<'s> {
+    fn new(request: &'s RequestState, wait: Wait) -> Option<Self> {
+        let mut held = request.held();
+        let pause = held.limit.as_mut()?.pause(wait == Wait::LockOfHandler)?;
+        held.guards().for_each(|guard| guard.begin_max_hold(pause.may_hold));
+        Some(Self { request, guards: held.guards().count(), may_wait: pause.may_wait })
+    }
+}
+
+impl Drop for Paused<'_> {
+    fn drop(&mut self) {
+        let mut held = self.request.held();
+        let Some(limit) = &mut held.limit else { return };
+        let left = limit.resume();
+        held.guards().take(self.guards).for_each(|guard| guard.begin_max_hold(left));
+    }
+}
+
+/// Awaits `waiting` while the limits of this layer and the outer ones stand still. Fails with a
+/// logged rejection if the request has waited as long as one of them, or its client has left.
+pub(in crate::lock) async fn outside_of_limits<T>(
+    request: &RequestState,
+    wait: Wait,
+    waiting: Pin<&mut (impl Future<Output = Result<T, Rejection>> + Send)>,
+) -> Result<T, Rejection> {
+    let paused: Vec<_> = request.and_outer().filter_map(|layer| Paused::new(layer, wait)).collect();
+    let may_wait = paused.iter().map(|paused| paused.may_wait).min();
+    let rejection = tokio::select! {
+        biased;
+        result = waiting, if may_wait != Some(Duration::ZERO) => return result,
+        () = client_leaves(request), if wait.ends_with_client() => Rejection::closing(),
+        () = end_of(may_wait) => Rejection::waited_too_long(),
+    };
+    Err(request.reject_lost(rejection))
+}
+
+/// Resolves once a layer has moved the request to a task, which polls it at once. A wait in the
+/// task of an inner `Detach` layer may miss that, and then goes on, as that policy allows.
+async fn client_leaves(request: &RequestState) {
+    poll_fn(|_| if request.left_at().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+async fn end_of(may_wait: Option<Duration>) {
+    match may_wait {
+        // Most requests have no limit here, so the timer is boxed when it is needed.
+        Some(may_wait) => Box::pin(sleep(may_wait)).await,
+        None => pending().await,
+    }
+}
+
+/// Waits until the inner service is `ready`. Fails with a logged rejection if the handler must not
+/// begin.
+pub(in crate::lock) fn until_ready<'a>(
+    owner: &'a ScopeOwner,
+    ready: Erased<'a>,
+) -> Boundary<'a, Result<(), Rejection>> {
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = ready => {}
+            // Most services are ready at once, so the timers are boxed when they are needed.
+            Err(rejection) = async { Box::pin(end_of_wait(owner)).await } => return Err(rejection),
+        }
+        // Even with `Lost::Continue`, a handler never begins without its lock.
+        let reason = owner.request().held().lost();
+        match reason {
+            Some(reason) => Err(owner.request().reject_lost(lost(reason))),
+            None => Ok(()),
+        }
+    })
+}
+
+async fn end_of_wait(owner: &ScopeOwner) -> Result<Infallible, Rejection> {
+    let request = owner.request();
+    let refused = pin!(async {
+        let rejection = tokio::select! {
+            biased;
+            reason = owner.lost() => lost(reason),
+            () = server_stops(request) => Rejection::closing(),
+            _ = request.settings.state.registry.shutdown.closing.wait() => Rejection::closing(),
+        };
+        Err(request.reject_lost(rejection))
+    });
+    outside_of_limits(request, Wait::Place, refused).await
+}
+
+async fn server_stops(request: &RequestState) {
+    let server = request.held().server.clone();
+    let Some(ServerStops(stop)) = server else { return pending().await };
+    stop.wait().await;
+}
+
+fn lost(reason: LostReason) -> Rejection {
+    Rejection::lost(reason).before_the_handler()
+}
