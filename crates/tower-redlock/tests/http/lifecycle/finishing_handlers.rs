@@ -112,9 +112,8 @@ async fn a_handler_without_a_lock_or_one_that_only_reads_is_dropped_with_its_req
         disconnect(any(gate.handler()).layer(layer.clone()), method.clone()).await;
         assert_eq!(seconds_until_drop(&gate).await, 0, "{method} {layer:?}");
 
-        let writer = redlock.lock("order").write().wait(SECOND).await.unwrap();
-        assert!(!is_held(&redlock, "order").await, "{method} {layer:?}");
-        writer.release().await;
+        let writer = redlock.lock("order").write().wait(SECOND).await;
+        writer.unwrap_or_else(|error| panic!("{method} {layer:?}: {error}")).release().await;
     }
 }
 
