@@ -245,7 +245,7 @@ impl LockRequest<Vec<Key>> {
         let server_keys = match self.options.sharing {
             Sharing::Exclusive => 1,
             Sharing::Permits(permits) => permits,
-            Sharing::Read | Sharing::Write => self.context.config.settings.max_readers + 1,
+            Sharing::Read | Sharing::Write => self.context.config.settings.max_readers + 2,
         };
         (PORTION / server_keys as usize).max(1)
     }

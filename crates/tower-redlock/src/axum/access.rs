@@ -13,8 +13,8 @@ pub trait LockAccess: sealed::HasAccess {}
 /// An ordinary lock: only one request holds the key at a time. This is the default of
 /// [`Locked`](crate::Locked).
 ///
-/// An ordinary lock does not block readers, writers or permit holders. Use it only for keys that
-/// are never locked with [`Read`], [`Write`] or [`Permits`].
+/// An ordinary lock blocks neither readers nor permit holders. Use it only for keys that are never
+/// locked with [`Read`] or [`Permits`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Exclusive;
@@ -22,7 +22,7 @@ pub struct Exclusive;
 /// Shares the key with other readers, and excludes [writers](Write).
 ///
 /// Use `Read` or `Write` wherever the key is locked, including in other processes. An ordinary lock
-/// blocks neither readers nor writers.
+/// does not block readers.
 ///
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::get};
@@ -64,10 +64,7 @@ pub struct Exclusive;
 #[non_exhaustive]
 pub struct Read;
 
-/// Excludes all other [readers](Read) and writers of the key.
-///
-/// Use `Read` or `Write` wherever the key is locked. An ordinary lock blocks neither readers nor
-/// writers.
+/// Excludes all [readers](Read), writers and ordinary locks of the key.
 ///
 /// Set a [`wait`](crate::RedlockLayer::wait) on the layer. Without a wait, a writer gets a 423
 /// whenever any request is reading, so a busy key may never be written.

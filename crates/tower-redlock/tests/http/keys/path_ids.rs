@@ -46,8 +46,10 @@ async fn all_spellings_of_an_integer_or_a_uuid_exclude_each_other() {
     let zeros = ["0".into(), "00".into(), "-0".into(), "+0".into(), "0".repeat(200)];
     let simple = UUID.replace('-', "");
     let uuids = [UUID.into(), format!("%7b{upper}%7d"), upper, simple, format!("urn:uuid:{UUID}")];
+    let seeded = "00000000-0000-0000-0000-000000000042";
+    let of_digits = [seeded, &seeded.replace('-', ""), &format!("urn:uuid:{seeded}"), "42", "042"];
 
-    for spellings in [integers, zeros, uuids] {
+    for spellings in [integers, zeros, uuids, of_digits.map(String::from)] {
         let paths = spellings.map(|id| format!("/shops/07/orders/{id}/pay"));
         for (first, second) in
             paths.iter().flat_map(|first| paths.iter().map(move |it| (first, it)))
