@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, PgPool, Row, query, query_scalar, raw_sql};
 use tokio::{sync::Barrier, time};
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutLayer;
-use tower_redlock::extract::{Exclusive, LockAccess, Write};
+use tower_redlock::extract::{Exclusive, LockAccess, Permits};
 use tower_redlock::layer::Disconnect;
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
@@ -143,7 +143,7 @@ fn instance(redlock: Redlock, work: Spending) -> Router {
     let route = || post(spend::<Exclusive>);
     Router::new()
         .route("/usual/{name}", route())
-        .route("/writer/{name}", post(spend::<Write>))
+        .route("/permit/{name}", post(spend::<Permits<1>>))
         .route("/timeout/{name}", route().layer(timeout))
         .layer(within(LONG_TTL))
         .route("/tenant/{name}", route().layer(lock.clone().tenant(|_: &Parts| "acme")))
@@ -259,7 +259,7 @@ async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
     let bank = Bank::start().await;
     let fleet = Fleet::start(1).await;
     for paths in
-        [["/usual/ab", "/usual/AB"], ["/usual/ab", "/tenant/ab"], ["/usual/ab", "/writer/ab"]]
+        [["/usual/ab", "/usual/AB"], ["/usual/ab", "/tenant/ab"], ["/usual/ab", "/permit/ab"]]
     {
         for (check, unbooked) in [(Check::Nothing, 200), (Check::Version, 409)] {
             let statuses = twenty_requests(&fleet, bank.work(check, 2), paths).await;
