@@ -83,7 +83,9 @@ impl Scene {
 
     /// Whether a process has begun the quarantine of the new primary.
     async fn new_primary_is_used(&self) -> bool {
-        self.servers[1].command_stats().await.contains_key("script|load")
+        let commands = self.servers[1].command_stats().await;
+        // Redis 6.2 names no subcommands.
+        commands.contains_key("script|load") || commands.contains_key("script")
     }
 
     /// Opens idle connections to the primary, as other programs do. They take most of the 1,024 files
