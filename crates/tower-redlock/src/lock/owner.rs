@@ -73,7 +73,7 @@ impl ScopeOwner {
             outer.owners.fetch_add(1, Ordering::Relaxed);
             Self(Arc::clone(outer))
         };
-        self.0.and_outer_shared().skip(1).map(own).collect()
+        self.0.and_outer_arcs().skip(1).map(own).collect()
     }
 
     /// Resolves when a lock of the scope is lost.
@@ -142,6 +142,8 @@ fn end(request: &RequestState) -> Guards {
     if delays.is_empty() {
         return Guards::new(held.into_guards());
     }
+    // A shutdown has to wait for the request until the task of the release exists.
+    let _counted = held.responded();
     let of_layer = Guards::new(held.take_guards_of_layer());
     let others = Guards::new(held.into_guards());
     release_after(delays, of_layer, request);

@@ -120,7 +120,7 @@ async fn check_0_2_3<T: RecordStore + Clone>(store: T) {
     assert_eq!(pay(&adding, "unfinished-1", &[ANN, API_KEY]).await, Refused(409));
     assert_eq!(pay(&named, "unfinished-1", &[ANN]).await, Refused(409));
 
-    // The copy under the earlier id is not shown to another member.
+    // The copy under the legacy id is not shown to another member.
     assert_eq!(pay(&adding, "cookie-1", &[BOB, ("cookie", "sid=bob")]).await, Handled(None));
     assert_eq!(pay(&adding, "member-1", &[BOB]).await, Handled(None));
 }
@@ -214,7 +214,7 @@ async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
             assert_eq!(pay(reader, &finished, &[ANN, credentials]).await, receipt(&finished));
             assert_eq!(pay(reader, &interrupted, &[ANN, credentials]).await, Refused(409));
         }
-        // Neither the copy nor the stand-in applies to another member with the same earlier id.
+        // Neither the copy nor the stand-in applies to another member with the same legacy id.
         assert_eq!(pay(&adding, &finished, &[BOB, credentials]).await, Handled(None));
         assert_eq!(pay(&adding, &interrupted, &[BOB, credentials]).await, Handled(None));
         let retry = pay(&finishing, &interrupted, &[ANN, credentials]).await;
@@ -228,7 +228,7 @@ async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
 }
 
 /// Version 0.4.0 salted its fingerprints, also that of a request which it `continued` under an
-/// earlier id.
+/// legacy id.
 async fn check_0_4_0<T: RecordStore + Clone>(store: T) {
     let named = named(&store);
     let adding = named.clone().previously_without_caller();

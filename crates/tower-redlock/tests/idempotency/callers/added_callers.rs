@@ -125,7 +125,7 @@ async fn instances_with_and_without_the_call_lock_a_duplicate_out_and_then_repla
 }
 
 #[tokio::test]
-async fn users_with_one_earlier_id_run_at_once_and_get_their_own_responses() {
+async fn users_with_one_legacy_id_run_at_once_and_get_their_own_responses() {
     for (name, value) in &credentials() {
         let [adding, _] = layers(Store::default(), Unfinished::Refuse);
         let slow = Work::default();
@@ -146,7 +146,7 @@ async fn users_with_one_earlier_id_run_at_once_and_get_their_own_responses() {
 }
 
 #[tokio::test]
-async fn a_request_that_began_without_a_caller_finishes_under_its_earlier_id() {
+async fn a_request_that_began_without_a_caller_finishes_under_its_legacy_id() {
     for credentials in &credentials() {
         let store = Store::default();
         let earlier = Earlier::new("order-1").with(credentials.0, &credentials.1);
@@ -228,7 +228,7 @@ async fn an_attempt_under_the_own_id_comes_before_an_earlier_attempt_but_not_bef
 }
 
 #[tokio::test]
-async fn a_copy_under_the_earlier_id_is_never_replayed() {
+async fn a_copy_under_the_legacy_id_is_never_replayed() {
     for key in ["order-1", "8e03978e-40d5-43dd-bc93-6894a57f9324"] {
         let store = Store::default();
         Earlier::new(key).with_stored("redlock-record", "copy").finish(&store).await;
@@ -296,7 +296,7 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
 }
 
 #[tokio::test]
-async fn a_409_names_an_earlier_id_only_to_its_token_and_the_log_always_does() {
+async fn a_409_names_a_legacy_id_only_to_its_token_and_the_log_always_does() {
     own_process!();
 
     for (expires, is_named) in [(1, true), (2, false)] {
