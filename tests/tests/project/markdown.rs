@@ -154,3 +154,22 @@ fn links_from_the_libraries_to_guides_lead_to_headings() {
     assert!(checked > 0, "no link to a heading of a guide was found");
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+/// A service and a job that are copied from two pages exclude each other only with the same prefix.
+#[test]
+fn all_pages_print_the_same_key_prefix() {
+    // The last one is for a store of records, not for locks.
+    let allowed = ["locks:", "{locks}:", "{records}:"];
+    let mut faults = Vec::new();
+
+    for (file, text) in files("md") {
+        for setting in ["key_prefix(\"", "key_prefix = \"", "REDLOCK_KEY_PREFIX="] {
+            let rests = text.split(setting).skip(1);
+            let values = rests.filter_map(|rest| rest.split(['"', '`', ' ', '\n']).next());
+            let others = values.filter(|value| value.ends_with(':') && !allowed.contains(value));
+            faults.extend(others.map(|prefix| format!("{}: {prefix}", file.display())));
+        }
+    }
+
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
