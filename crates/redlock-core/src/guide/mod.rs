@@ -174,7 +174,6 @@ pub mod services {}
 /// [cut-off]: crate::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: crate::guide::eviction
 /// [growing]: crate::guide::resharding#from-one-server-to-three
-/// [health]: crate::guide::one_server#a-health-check
 /// [naming]: crate::guide::resharding#naming-groups
 /// [one]: crate::guide::one_server
 /// [quarantine]: crate::guide::default_mode
