@@ -1,7 +1,7 @@
 //! Empty options. A script passes one by accident, as in `--fleet "$FLEET"` if `FLEET` is not set,
 //! so an empty option must not replace the value of a variable with the default.
 
-use redlock_core::read_variable;
+use redlock_core::__private::read_variable;
 
 use crate::failure::{Failure, USAGE};
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
+use redlock_core::__private::{KeyReader, parse_duration};
 use redlock_core::status::{ServerAnswer, ServerReport};
-use redlock_core::{Config, Key, KeyReader, parse_duration};
+use redlock_core::{Config, Key};
 use serde_json::json;
 use tokio::time::Instant;
 

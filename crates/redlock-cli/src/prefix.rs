@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::__private::KeyReader;
+use redlock_core::Config;
 use redlock_core::config::Safety;
-use redlock_core::{Config, KeyReader};
 use serde_json::json;
 
 use crate::failure::Failure;

@@ -1,5 +1,6 @@
 //! `redlock provision`: lets newly created servers grant locks without a quarantine.
 
+use redlock_core::__private::RedlockExt;
 use redlock_core::Redlock;
 use redlock_core::config::Safety;
 use redlock_core::status::{GroupHealth, Provisioned};

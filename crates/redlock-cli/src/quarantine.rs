@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::__private::{KeyReader, ServerFacts};
+use redlock_core::Config;
 use redlock_core::config::Safety;
 use redlock_core::status::{ServerAnswer, ServerReport};
-use redlock_core::{Config, KeyReader, ServerFacts};
 
 use crate::report::print_message;
 

@@ -1,6 +1,6 @@
 //! The reader with which the command line lists locks.
 
-use redlock_core::KeyReader;
+use redlock_core::__private::KeyReader;
 use redlock_core::status::CauseKind;
 use redlock_tests::{FakeServer, RedisServer, Reply, plain_config};
 

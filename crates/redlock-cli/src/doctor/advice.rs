@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use redlock_core::__private::ServerFacts;
+use redlock_core::Config;
 use redlock_core::status::{CauseKind, ServerAnswer, ServerReport};
-use redlock_core::{Config, ServerFacts};
 
 /// The advice for an address whose connections reach different servers.
 pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \

@@ -1,6 +1,6 @@
 //! Reports how full a server's memory is, and what that means for locks.
 
-use redlock_core::{MemoryFacts, ServerFacts};
+use redlock_core::__private::{MemoryFacts, ServerFacts};
 use serde_json::{Value, json};
 
 /// Describes the server's memory use, for the line of the report that lists the facts about that

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use tower_redlock::__private::RedisRecordsExt;
 
 use super::records::{self, MAX_COUNTED, Unfinished};
 use crate::failure::Failure;

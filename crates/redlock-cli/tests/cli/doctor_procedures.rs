@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redlock_core::__private::ConfigExt;
 use redlock_core::config::ConfigBuilder;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, Optional, all_vote, clean_command, eventually, needs, provision};

@@ -110,8 +110,7 @@ impl Redlock {
 
     /// For the layers of `tower-redlock`: publishes the counters of incidents before the first lock
     /// with this name is requested.
-    #[doc(hidden)]
-    pub fn register_metrics(&self, name: &'static str) {
+    pub(crate) fn register_metrics(&self, name: &'static str) {
         register_lock(name);
         self.context.register_servers();
     }

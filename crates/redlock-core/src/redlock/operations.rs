@@ -58,8 +58,7 @@ impl Redlock {
     }
 
     /// For `redlock provision`, which first looks for locks that the servers have forgotten.
-    #[doc(hidden)]
-    pub async fn provision_for_cli(&self) -> Result<Provisioned, LockError> {
+    pub(crate) async fn provision_for_cli(&self) -> Result<Provisioned, LockError> {
         cooperate().await;
         let context = &self.context;
         context.prepare()?;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use redlock_core::__private::KeyExt;
 use redlock_core::{Config, Guards, Key, LockError};
 
 use super::access::Access;

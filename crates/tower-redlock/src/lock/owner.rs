@@ -10,6 +10,7 @@ use std::task::Poll;
 use futures_util::future::{FutureExt, join_all, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::request::Parts;
+use redlock_core::__private::GuardsExt;
 use redlock_core::locks::{LeaseState, LostReason};
 use redlock_core::{Guards, Lease};
 use tokio::runtime::Handle;

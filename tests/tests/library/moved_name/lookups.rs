@@ -4,9 +4,10 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use redlock_core::__private::KeyReader;
+use redlock_core::Redlock;
 use redlock_core::config::Server;
 use redlock_core::internals::resolve_by;
-use redlock_core::{KeyReader, Redlock};
 use redlock_tests::{HANG, Proxy, eventually, free_port, plain_config};
 use tokio::net::TcpListener;
 

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use redlock_core::__private::KeyReader;
+use redlock_core::Redlock;
 use redlock_core::config::{ConfigBuilder, Safety};
 use redlock_core::internals::resolve_by;
-use redlock_core::{KeyReader, Redlock};
 use redlock_tests::{
     HANG, LONG_TTL, Log, Optional, Proxy, RedisServer, all_answer, all_vote, eventually, free_port,
     guarded_config, needs, own_process, plain_config, provision,

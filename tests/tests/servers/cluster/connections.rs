@@ -4,11 +4,12 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use redlock_core::__private::KeyReader;
 use redlock_core::config::{
     CheckPolicy, ConfigBuilder, Credentials, Group, Safety, Server, ServerCheck,
 };
 use redlock_core::locks::Released;
-use redlock_core::{Config, ErrorKind, KeyReader, Redlock};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     HANG, Log, Optional, RedisCluster, RedisServer, all_answer, all_vote, eventually,
     guarded_config, needs, own_process, plain_config, provision,

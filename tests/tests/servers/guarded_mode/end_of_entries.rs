@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use redlock_core::__private::KeyReader;
+use redlock_core::Redlock;
 use redlock_core::locks::Released;
-use redlock_core::{KeyReader, Redlock};
 use redlock_tests::{
     HANG, LONG_TTL, RedisServer, ServerOptions, all_vote, eventually, keep_entries, provision,
 };

@@ -28,9 +28,10 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use redlock_core::__private::KeyReader;
 use redlock_core::config::ConfigBuilder;
 use redlock_core::status::{Provisioned, ServerAnswer};
-use redlock_core::{Config, Guard, KeyReader, Redlock};
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, lock_server, provision};
 
 /// The same for every TTL, so that a short one makes no speed test of a lock.

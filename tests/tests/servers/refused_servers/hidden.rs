@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlock_core::__private::KeyReader;
 use redlock_core::locks::Released;
-use redlock_core::{Config, KeyReader, Redlock};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Command, FakeServer, HANG, LONG_TTL, Log, Proxy, RedisServer, Reply, all_answer, eventually,
     own_process,

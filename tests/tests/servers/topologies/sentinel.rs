@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlock_core::__private::KeyReader;
 use redlock_core::config::{ConfigBuilder, Credentials, Server};
 use redlock_core::locks::Released;
 use redlock_core::status::Provisioned;
-use redlock_core::{Config, Guard, KeyReader, Redlock};
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     HANG, History, Proxy, Sentinels, Stamp, all_answer, check, eventually, provision,
 };

@@ -6,6 +6,7 @@ use std::io::{Seek, Write};
 
 use redlock_core::config::Safety;
 use tokio::io::AsyncReadExt;
+use tower_redlock::__private::RedisRecordsExt;
 use tower_redlock::idempotency::RecordStore;
 
 use super::{PREFIX, Shop};

@@ -34,7 +34,6 @@ impl Config {
 }
 
 /// A valid configuration file, for the `redlock` CLI, which has its own default server deadline.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ConfigFile {
     builder: ConfigBuilder,

@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
+use redlock_core::__private::GuardExt;
 use redlock_core::locks::LostReason;
 
 use super::timer::sleep;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::post;
 use http::{Request, StatusCode};
+use redlock_core::__private::ConfigExt;
 use redlock_core::config::Safety;
 use redlock_core::{Config, Redlock};
 use redlock_tests::Fleet;

@@ -1,6 +1,6 @@
 //! The replies of `records.lua`. A reply of another type is an error, and never a missing entry.
 
-use redlock_core::client_for_records::Reply;
+use redlock_core::__private::client::Reply;
 
 use super::error::Failure;
 use super::format::Fields;
