@@ -41,7 +41,7 @@ async fn a_command_without_a_prefix_says_what_a_new_and_a_running_job_write() {
 #[tokio::test]
 async fn both_choices_of_the_error_run_the_job() {
     let fleet = Fleet::start(1).await;
-    for prefix in ["", "{shop-locks}:"] {
+    for prefix in ["", "locks:"] {
         let arguments = [&["--key-prefix", prefix][..], &JOB].concat();
 
         let run = answered(|| without_variable(redlock(&fleet, &arguments))).await;

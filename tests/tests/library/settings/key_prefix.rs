@@ -12,9 +12,9 @@ fn from_variable(prefix: Option<&str>) -> Result<ConfigBuilder, ConfigError> {
 #[test]
 fn servers_without_a_chosen_prefix_are_refused() {
     for (builder, example) in [
-        (Config::servers(["redis://a"]), "shop-locks:"),
-        (Config::cluster([Group::named("eu", ["redis://a"])]), "shop-locks:"),
-        (Config::servers(["redis+cluster://a,b"]), "{shop-locks}:"),
+        (Config::servers(["redis://a"]), "locks:"),
+        (Config::cluster([Group::named("eu", ["redis://a"])]), "locks:"),
+        (Config::servers(["redis+cluster://a,b"]), "{locks}:"),
     ] {
         let error = builder.clone().build().unwrap_err();
 

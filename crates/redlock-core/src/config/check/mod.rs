@@ -88,7 +88,7 @@ impl ConfigBuilder {
             ),
             _ => ("key_prefix", "(not set)", "\"\""),
         };
-        let example = if self.has_cluster() { "{shop-locks}:" } else { "shop-locks:" };
+        let example = if self.has_cluster() { "{locks}:" } else { "locks:" };
         let fix = format!(
             "set the prefix that all processes with these locks share. For a new service, choose one that no cache \
              uses, such as \"{example}\". If the service has run without a prefix, write {no_prefix}, because any other \
