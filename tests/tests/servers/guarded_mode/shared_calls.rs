@@ -2,8 +2,8 @@
 //! answer.
 
 use futures_util::future::join_all;
-use redlock_core::Redlock;
 use redlock_core::locks::Released;
+use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_entries, provision};
 
 use super::settings;
@@ -73,7 +73,9 @@ async fn a_key_that_is_forbidden_or_taken_denies_no_other_lock_of_its_batch() {
     for odd in ["other:forbidden", "app:hash"] {
         let mut keys = keys();
         keys.insert(20, odd.into());
-        let locks = join_all(keys.iter().map(async |key| redlock.try_lock(key).await)).await;
+        // The ACL allows no hashes, so the keys have no aliases.
+        let lock = async |key| redlock.try_lock(Key::new(key).unwrap()).await;
+        let locks = join_all(keys.iter().map(lock)).await;
         for (key, lock) in keys.iter().zip(locks) {
             assert_eq!(lock.is_ok(), key != odd, "{key}: {lock:?}");
             if let Ok(guard) = lock {
