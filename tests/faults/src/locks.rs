@@ -156,8 +156,10 @@ impl Holder {
             return Ok(());
         };
         let mut guards = guards?;
-        let record = |guard| self.record_acquired(&sharing.locked_key(guard), guard, requested);
-        let mut recorded: Vec<RecordedHold> = guards.iter().map(record).collect();
+        let record = |(position, guard)| {
+            self.record_acquired(&sharing.locked_key(position, guard), guard, requested)
+        };
+        let mut recorded: Vec<RecordedHold> = guards.iter().enumerate().map(record).collect();
         self.tally.count("acquired");
         if self.job.options.early_release && sharing != Sharing::Exclusive {
             // Its history contains no release, so it counts as held.
@@ -329,7 +331,7 @@ impl Holder {
         until: Instant,
         stop: watch::Receiver<bool>,
     ) -> Result<Option<LostReason>, LockError> {
-        let key = Sharing::Exclusive.locked_key(&guard);
+        let key = Sharing::Exclusive.locked_key(0, &guard);
         let requested = Stamp::now();
         let token = guard.into_token();
         let adopted = self.redlock.adopt(&key, &token).await;
@@ -404,13 +406,15 @@ impl Sharing {
         Ok(vec![request.await?])
     }
 
-    fn locked_key(self, guard: &Guard) -> String {
+    /// The key that the guard at this position holds. The first guard of a writer holds the writer
+    /// key, and the second holds the key itself.
+    fn locked_key(self, position: usize, guard: &Guard) -> String {
         let key = String::from_utf8_lossy(guard.key().as_bytes());
         match (self, guard.slot()) {
             (_, Some(slot)) if slot >= HOLDERS => panic!("slot {slot} of {HOLDERS}"),
             (Self::Permit, Some(slot)) => format!("{key}#{slot}"),
             (_, Some(slot)) => format!("{key}#r{slot}"),
-            (Self::Write, None) => format!("{key}#w"),
+            (Self::Write, None) if position == 0 => format!("{key}#w"),
             (_, None) => key.into_owned(),
         }
     }
@@ -458,6 +462,7 @@ pub(crate) fn is_exclusive(recorded: &str) -> bool {
 /// The names under which locks of so many keys, and of the shared key, are recorded and checked.
 pub(crate) fn recorded_keys(keys: usize) -> impl Iterator<Item = String> {
     let shared = (0..HOLDERS).flat_map(|slot| [format!("#{slot}"), format!("#r{slot}")]);
-    let shared = shared.chain(["#w".to_owned()]).map(|part| SHARED_KEY.to_owned() + &part);
+    let shared =
+        shared.chain(["#w", ""].map(String::from)).map(|part| SHARED_KEY.to_owned() + &part);
     (0..keys).map(key).chain(shared).chain([LEADER.to_owned()])
 }
