@@ -9,11 +9,6 @@ updates:
       cargo:
         patterns: ["*"]
         update-types: [minor, patch]
-    ignore:
-      # Dependabot does not look at `rust-version`. With the `parking_lot` feature, tokio 1.55 needs
-      # Rust 1.95, so it would fail `.ci/msrv` and hold up the whole group.
-      - dependency-name: tokio
-        versions: [">= 1.55"]
 
   - package-ecosystem: github-actions
     directory: /

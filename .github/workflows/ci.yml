@@ -34,8 +34,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:
-      # The API listings and the expected compiler messages match the output of this version only.
-      RUSTUP_TOOLCHAIN: 1.95.0
+      # The `rust-version` of the crates. The API listings and the expected compiler messages match the
+      # output of this version only.
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v7
         with:
@@ -106,16 +107,6 @@ jobs:
       - name: Install cargo-about
         run: cargo install --locked --features cli cargo-about@0.9.3
       - run: scripts/dist aarch64-apple-darwin
-
-  msrv:
-    name: minimum supported Rust versions
-    runs-on: ubuntu-latest
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v7
-        with:
-          persist-credentials: false
-      - run: .ci/msrv
 
   minimal-versions:
     name: minimal versions of dependencies

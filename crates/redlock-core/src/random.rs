@@ -39,7 +39,7 @@ fn draw<const N: usize>() -> Result<[u8; N], Error> {
 
 /// The bytes that a thread has drawn in advance.
 struct Drawn {
-    unused: SmallVec<[[u8; LEN]; TOKENS_PER_DRAW]>,
+    unused: SmallVec<[u8; LEN], TOKENS_PER_DRAW>,
     at: Option<Instant>,
     /// Detects a fork, after which the child must not reuse the bytes of its parent. It is `None`
     /// if the system can't report forks. In that case, no bytes are drawn in advance.
@@ -63,7 +63,7 @@ impl Drawn {
             return draw();
         }
         if self.unused.is_empty() {
-            self.unused.extend_from_slice(draw::<{ TOKENS_PER_DRAW * LEN }>()?.as_chunks().0);
+            self.unused.extend(draw::<{ TOKENS_PER_DRAW * LEN }>()?.as_chunks().0);
             self.at = Some(now);
         }
         self.unused.pop().ok_or(Error::UNEXPECTED)

@@ -23,7 +23,7 @@ impl Contest {
     fn count(&self) {
         let _over = self
             .locks_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
     }
 
     fn is_over(&self) -> bool {

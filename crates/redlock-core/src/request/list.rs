@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::sleep;
 
 use super::acquire::{asked_now, identity};
@@ -219,11 +219,11 @@ impl LockRequest<Vec<Key>> {
         key: &Key,
         params: &AcquireParams,
         wait: Option<Duration>,
-    ) -> Result<SmallVec<[Guard; 1]>, LockError> {
+    ) -> Result<SmallVec<Guard, 1>, LockError> {
         let name = self.options.name;
         if self.options.sharing != Sharing::Write {
             let guard = watched(name, self.acquire(key, params.clone(), wait), identity).await?;
-            return Ok(smallvec![guard]);
+            return Ok(SmallVec::from([guard]));
         }
         let slots = Slots::of_readers(key, self.context.config.settings.max_readers);
         let acquisition = self.acquisition(key, params.clone(), wait);

@@ -40,7 +40,7 @@ impl ScopeOwner {
     /// Returns a further owner of a scope, unless its locks are already released.
     pub(super) fn unless_ended(request: &Arc<RequestState>) -> Option<Self> {
         let one_more = |owners| (owners > 0).then_some(owners + 1);
-        request.owners.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).ok()?;
+        request.owners.try_update(Ordering::AcqRel, Ordering::Acquire, one_more).ok()?;
         Some(Self(Arc::clone(request)))
     }
 

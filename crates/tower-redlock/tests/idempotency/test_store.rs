@@ -56,7 +56,7 @@ impl TestStore {
     fn answer(&self, written: WriteResult) -> Result<WriteResult, BoxError> {
         let lost = self
             .lost_answers
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |lost| lost.checked_sub(1));
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |lost| lost.checked_sub(1));
         if lost.is_ok() { Err("the connection was lost".into()) } else { Ok(written) }
     }
 }

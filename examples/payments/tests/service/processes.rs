@@ -43,7 +43,7 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
             if answer.status != 201 {
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(100..500))).await;
             }
-            Some(answer.body).filter(|_| answer.status == 201)
+            (answer.status == 201).then_some(answer.body)
         })
         .await
     };

@@ -85,7 +85,7 @@ fn refusing(server: &RedisServer, error: &'static str, calls: &Arc<AtomicUsize>)
     FakeServer::in_front_of(server, move |command| {
         let refuses = command.name().starts_with("EVAL")
             && calls
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
                 .is_ok();
         refuses.then(|| Reply::Error(error.into()))
     })

@@ -74,11 +74,10 @@ impl CheckedServer {
         allow(clippy::unused_self, reason = "only pools differ")
     )]
     pub(crate) fn has_pool(&self) -> bool {
-        #[cfg(feature = "bb8-redis")]
-        if self.pool.is_some() {
-            return true;
+        cfg_select! {
+            feature = "bb8-redis" => self.pool.is_some(),
+            _ => false,
         }
-        false
     }
 
     /// The database that has the locks. For a pool, it is known only after the pool has made a

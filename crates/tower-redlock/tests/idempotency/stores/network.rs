@@ -83,7 +83,7 @@ impl Network {
 
     fn loses_reply_to(&self, request: &[u8]) -> bool {
         let has_id = request.windows(64).any(|id| id.iter().all(u8::is_ascii_hexdigit));
-        has_id && self.calls_until_loss.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
+        has_id && self.calls_until_loss.try_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
     }
 
     /// Returns how often PostgreSQL was pinged.
@@ -102,7 +102,7 @@ impl Network {
 
     fn goes_silent_at(&self, request: &[u8]) -> bool {
         is_ping(request)
-            && self.pings_until_silence.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
+            && self.pings_until_silence.try_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
     }
 
     async fn forward(

@@ -126,7 +126,7 @@ impl Payers {
 impl Paying {
     async fn arrive(self: Arc<Self>) {
         let mut open = JoinSet::new();
-        for order in 0.. {
+        for order in 0..Order::MAX {
             self.payments.lock().push(Payment::default());
             let paying = Arc::clone(&self);
             open.spawn(timeout(SETTLED, async move { paying.visit(order).await }));
