@@ -161,7 +161,7 @@ impl Lease {
     /// let guard = redlock.lock("order:42").await?;
     /// guard.ensure(Duration::from_secs(2))?;
     /// // charge the customer, which takes up to two seconds
-    /// assert!(guard.ensure(Duration::from_secs(3600)).is_err());
+    /// assert!(guard.ensure(Duration::from_hours(1)).is_err());
     /// guard.release().await;
     /// # Ok(()) }
     /// ```

@@ -17,12 +17,12 @@ use crate::{Order, Orders, Provider, TIME_LIMIT, finish_payment};
 /// How long an instance rests after its own pass over the open payments. The other instances are
 /// kept out only for the shorter [`HOLD`], so one of them runs the next pass. Otherwise an instance
 /// that can't reach the provider could take every turn.
-const REST: Duration = Duration::from_secs(5 * 60);
+const REST: Duration = Duration::from_mins(5);
 /// After an instance has taken its turn, the other instances skip their pass for this long.
-const HOLD: Duration = Duration::from_secs(4 * 60);
+const HOLD: Duration = Duration::from_mins(4);
 /// The pause before an instance asks for a turn. It is random, so that no instance is always first.
 const PAUSE_MILLIS: Range<u64> = 20_000..40_000;
-const WARN_AFTER: Duration = Duration::from_secs(60 * 60);
+const WARN_AFTER: Duration = Duration::from_hours(1);
 const PAYMENTS_AT_ONCE: usize = 8;
 
 /// Finishes open payments. **It may charge a buyer who has seen a 502,** however long ago that was.

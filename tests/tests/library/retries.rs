@@ -143,7 +143,7 @@ async fn a_lock_retries_until_unavailable_servers_are_back() {
 #[tokio::test(start_paused = true)]
 async fn a_timeout_reconnects_immediately_unless_no_batch_was_answered_since_the_last_one() {
     let cluster = Cluster::new(1);
-    let never = Duration::from_secs(3600);
+    let never = Duration::from_hours(1);
     let redlock = cluster.redlock_with(|config| {
         let config = config.safety(Safety::Plain).server_deadline(Duration::from_millis(700));
         config.reconnection_interval(never, never)

@@ -67,7 +67,7 @@ async fn doctor_leads_to_a_move_if_the_servers_refuse_added_names() {
 async fn hold(redlock: &Redlock, name: &str) {
     for key in 0..KEYS {
         let request = redlock.lock(format!("{name}:{key}")).server_wait(HANG);
-        let guard = request.min_hold(Duration::from_secs(3600)).await.unwrap();
+        let guard = request.min_hold(Duration::from_hours(1)).await.unwrap();
         drop(guard);
     }
 }

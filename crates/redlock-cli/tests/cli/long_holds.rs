@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::{Ended, Running, answered, code, ended, in_terminal, redlock, with_servers};
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 
 const TOKEN: &str = "web-1:00112233445566778899aabbccddeeff";
 

@@ -102,7 +102,7 @@ async fn the_job_of_each_file_keeps_out_a_machine_that_is_half_an_hour_late() {
         assert_eq!(night(&command, &fleet).await, 1);
 
         let left = fleet[0].pttl("nightly-report").await;
-        assert!(left > Some(Duration::from_secs(30 * 60)), "{command}: {left:?}");
+        assert!(left > Some(Duration::from_mins(30)), "{command}: {left:?}");
     }
 }
 
@@ -193,7 +193,7 @@ async fn a_job_keeps_its_keys_for_the_rest_of_min_hold_and_no_longer() {
         ended(redlock(&["run", "--ttl", "10m", "--min-hold", "5m", key, "--", program])).await;
     }
     for key in ["succeeds", "fails", "fails#failed"] {
-        let rest = Duration::from_secs(3 * 60)..=Duration::from_secs(5 * 60);
+        let rest = Duration::from_mins(3)..=Duration::from_mins(5);
         eventually(HANG, key, async || {
             fleet[0].pttl(key).await.is_some_and(|left| rest.contains(&left))
         })

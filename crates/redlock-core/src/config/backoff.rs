@@ -58,8 +58,8 @@ mod tests {
         );
         assert_eq!(backoff(1, 1).longest(u32::MAX), Duration::from_millis(u32::MAX.into()));
 
-        let slow = Backoff { base: Duration::from_nanos(1), cap: Duration::from_secs(3600) };
-        assert!(slow.longest(u32::MAX) > Duration::from_secs(3600) * (u32::MAX - 100));
+        let slow = Backoff { base: Duration::from_nanos(1), cap: Duration::from_hours(1) };
+        assert!(slow.longest(u32::MAX) > Duration::from_hours(1) * (u32::MAX - 100));
 
         let endless = Backoff { base: Duration::MAX, cap: Duration::MAX };
         assert_eq!(endless.longest(2), Duration::MAX);

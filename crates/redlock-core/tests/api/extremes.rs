@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::HANG;
 
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 const DURATIONS: [Duration; 12] = [
     Duration::ZERO,

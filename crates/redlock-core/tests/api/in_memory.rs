@@ -211,7 +211,7 @@ async fn with_lock_drops_the_work_if_the_lock_is_lost() {
 
     let outcome = redlock.with_lock("k", |lease| async move {
         other.unlock("k", lease.token()).await.unwrap();
-        sleep(Duration::from_secs(3_600)).await;
+        sleep(Duration::from_hours(1)).await;
     });
     let error =
         timeout(TTL, outcome).await.expect("the next renewal detects the loss").unwrap_err();

@@ -23,4 +23,4 @@ use std::time::Duration;
 
 /// The time after which a test counts as hanging. The test kit has the same, but it would turn on
 /// private features of this crate.
-const HANG: Duration = Duration::from_secs(5 * 60);
+const HANG: Duration = Duration::from_mins(5);

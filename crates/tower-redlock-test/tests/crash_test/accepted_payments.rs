@@ -96,7 +96,7 @@ impl Service for Shop {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
         let mut once = layer(redlock, records);
         if self.design == Design::LateRetryOpensAgain {
-            once = once.keep_for(Duration::from_secs(24 * 3600));
+            once = once.keep_for(Duration::from_hours(24));
         }
         Router::new().route("/", post(pay).route_layer(once)).with_state(self.clone())
     }

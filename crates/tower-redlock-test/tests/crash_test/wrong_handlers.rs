@@ -82,7 +82,7 @@ fn a_handler_that_knows_no_order_charges_a_second_click() {
 #[test]
 #[should_panic(expected = "The stored response has expired")]
 fn a_response_that_is_kept_for_a_day_lets_a_late_retry_charge_again() {
-    retries(|| Route(post(right), Duration::from_secs(24 * 3600)));
+    retries(|| Route(post(right), Duration::from_hours(24)));
 }
 
 #[test]

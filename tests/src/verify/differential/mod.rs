@@ -114,7 +114,7 @@ impl Differential {
             }
             Step::Evict => {
                 // The count of evictions has to grow, even if no lock is held.
-                self.server.set_foreign("cache", "value", Duration::from_secs(3_600)).await;
+                self.server.set_foreign("cache", "value", Duration::from_hours(1)).await;
                 self.server.evict_all().await;
                 self.double.evict();
             }

@@ -15,7 +15,7 @@ pub(super) const RECORD: &str = "{redlock}:node";
 const LONG_ENOUGH: Duration = Duration::from_millis(35);
 
 const SHORT: Duration = Duration::from_millis(20);
-const LONG: Duration = Duration::from_secs(3_600);
+const LONG: Duration = Duration::from_hours(1);
 
 /// The entries of the first three share a field of the record. Entries escape `%` and line breaks.
 const KEYS: [&str; 6] = ["key 2423", "key 2996", "key 3762", "a\nb", "a%0Ab", "1 c1:1 \0"];

@@ -11,7 +11,7 @@ use super::pass_seconds;
 #[rustfmt::skip]
 // The recipe begins.
 async fn start_report(redlock: &Redlock) -> Result<(), LockError> {
-    let guard = redlock.lock("report").max_hold(Duration::from_secs(3600)).await?;
+    let guard = redlock.lock("report").max_hold(Duration::from_hours(1)).await?;
     tokio::task::spawn_blocking(move || print_report(&guard));
     Ok(())
 }

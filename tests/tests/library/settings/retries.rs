@@ -15,7 +15,7 @@ use super::{build, millis, settings};
 async fn fleet_with_held_key() -> Fleet {
     let fleet = Fleet::start(3).await;
     for server in &fleet {
-        server.set_foreign("order", "another program", Duration::from_secs(3_600)).await;
+        server.set_foreign("order", "another program", Duration::from_hours(1)).await;
     }
     fleet
 }

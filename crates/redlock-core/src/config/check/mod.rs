@@ -19,7 +19,7 @@ const MAX_POOL_SIZE: usize = 64;
 const MAX_PREFIX_LEN: usize = 256;
 
 /// The longest duration of any setting. A longer one is a mistake, such as a wrong unit.
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// The largest number of holders that may share a key.
 const MAX_HOLDERS: u32 = 1_000;

@@ -25,7 +25,7 @@ const PROVIDER_DEADLINE: Duration = Duration::from_secs(5);
 ///
 /// let credentials = Credentials::new("a token")
 ///     .username("locker")
-///     .expires_in(Duration::from_secs(15 * 60));
+///     .expires_in(Duration::from_mins(15));
 /// assert_eq!(format!("{credentials:?}"), "Credentials { expires_in: Some(900s), .. }");
 /// ```
 #[derive(Clone)]

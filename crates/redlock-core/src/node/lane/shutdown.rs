@@ -234,7 +234,7 @@ mod tests {
         (0..3).for_each(|_| lane.driver_started());
 
         // A busy machine could use up the usual time.
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         grace.0.lock().until = Some(Instant::now() + 3 * hour);
         let first = grace.share();
         assert!(first <= hour, "{first:?}");

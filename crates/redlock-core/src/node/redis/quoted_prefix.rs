@@ -24,7 +24,7 @@ const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 /// If both the quoted and the unquoted prefix have a server record, the quoted prefix counts as
 /// abandoned once it has had no lock for this long. The time is longer than the interval of a daily
 /// job.
-const UNUSED_AFTER: Duration = Duration::from_secs(25 * 60 * 60);
+const UNUSED_AFTER: Duration = Duration::from_hours(25);
 
 /// How long the server is still refused after the server record of the quoted prefix has vanished,
 /// as in a restart. Processes that still use that prefix write their server record again within

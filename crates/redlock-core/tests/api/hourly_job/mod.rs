@@ -6,8 +6,8 @@ use std::time::Duration;
 use redlock_core::Redlock;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-const PERIOD: Duration = Duration::from_secs(60 * 60);
-const HOLD: Duration = Duration::from_secs(55 * 60);
+const PERIOD: Duration = Duration::from_hours(1);
+const HOLD: Duration = Duration::from_mins(55);
 
 // A test of `redlock-tests` keeps this file equal to the guide.
 include!("printed.rs");

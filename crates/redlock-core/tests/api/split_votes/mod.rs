@@ -15,7 +15,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The holds of the guide's two recipes.
 const NIGHTLY: Duration = Duration::from_secs(30);
-const HOURLY: Duration = Duration::from_secs(55 * 60);
+const HOURLY: Duration = Duration::from_mins(55);
 
 /// The deadline of `redlock run`, with which a first connection may take 4 seconds.
 fn machine(builder: ConfigBuilder, label: &str) -> ConfigBuilder {

@@ -22,7 +22,7 @@ use tracing::Level;
 use crate::support::{Client, Gate, problem, send};
 use crate::{keyed, with_key};
 
-const FOREVER: Duration = Duration::from_secs(3_600);
+const FOREVER: Duration = Duration::from_hours(1);
 
 struct Server {
     address: SocketAddr,

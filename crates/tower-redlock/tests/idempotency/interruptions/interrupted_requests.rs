@@ -134,7 +134,7 @@ async fn the_response_of_the_recovery_is_stored_for_as_long_as_the_interrupted_r
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_request_is_stored_for_at_least_30_days() {
-    let day = Duration::from_secs(24 * 60 * 60);
+    let day = Duration::from_hours(24);
     for (keep_for, days) in [(Duration::from_secs(1), 30), (day, 30), (60 * day, 60)] {
         let store = TestStore { save_fails: true.into(), ..TestStore::default() };
         let layer = IdempotencyLayer::new(Redlock::in_memory(), store)

@@ -26,7 +26,7 @@ type Charges = Arc<AtomicUsize>;
 
 const LIMIT: Duration = Duration::from_secs(1);
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn account_lock() -> RedlockLayer {
     RedlockLayer::new(Redlock::in_memory(), |_: &Parts| "account").max_hold(LIMIT).unwrap()

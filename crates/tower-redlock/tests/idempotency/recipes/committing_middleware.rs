@@ -24,7 +24,7 @@ use super::MINUTE;
 use crate::Store;
 
 const COMMIT_TIME: Duration = Duration::from_secs(2);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 type Balance = Arc<AtomicU64>;
 

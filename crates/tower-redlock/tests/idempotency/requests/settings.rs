@@ -15,7 +15,7 @@ use crate::{Store, Work, is_replayed, keyed, once, send};
 
 type Setting = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 const REPLACED_BY_WEBHOOKS: [(&str, Setting); 11] = [
     ("keep_for", |layer| layer.keep_for(Duration::MAX)),

@@ -40,7 +40,7 @@ async fn marked_second_lock(scope: LockScope) -> Result<(), Rejection> {
 
 async fn needs_an_hour(scope: LockScope) -> Result<(), Rejection> {
     let lease = scope.lock("a").await?.unwrap();
-    lease.ensure(Duration::from_secs(3600))?;
+    lease.ensure(Duration::from_hours(1))?;
     Ok(())
 }
 

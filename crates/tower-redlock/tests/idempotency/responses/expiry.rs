@@ -26,7 +26,7 @@ async fn stored_responses_have_their_expiry_in_a_header() {
         assert!((day - 60..=day).contains(&expires_in(&answer)), "{}", expires_in(&answer));
     }
 
-    let hour = work.app(once(&Store::default()).keep_for(Duration::from_secs(3600)));
+    let hour = work.app(once(&Store::default()).keep_for(Duration::from_hours(1)));
     assert!((3500..=3600).contains(&expires_in(&send(&hour, keyed("k"), "").await)));
 }
 

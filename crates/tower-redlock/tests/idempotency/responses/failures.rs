@@ -24,7 +24,7 @@ use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
 /// No lock has this much time left.
-const TOO_LONG: Duration = Duration::from_secs(3600);
+const TOO_LONG: Duration = Duration::from_hours(1);
 
 async fn unfinished(layer: &IdempotencyLayer<Store>) -> usize {
     layer.detached().finished().await;

@@ -166,7 +166,7 @@ async fn the_rejection_of_a_lease_that_ends_too_soon_leaves_the_request_unfinish
     let handler = move || async move {
         let guard = redlock.lock("k").await?;
         inside.done.fetch_add(1, Ordering::SeqCst);
-        guard.ensure(Duration::from_secs(3600))?;
+        guard.ensure(Duration::from_hours(1))?;
         Ok::<_, Rejection>(StatusCode::CREATED)
     };
     let app = Router::new().route("/", any(handler)).layer(once(&Store::default()));

@@ -72,7 +72,7 @@ async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) ->
             "leave" => response = record.leave_unfinished(response),
             "lock" => response = scope.lock("busy").await.map(drop).into_response(),
             "other" => scope.lock("free").await.map(drop).unwrap(),
-            "ensure" => drop(scope.ensure(Duration::from_secs(3600)).unwrap_err()),
+            "ensure" => drop(scope.ensure(Duration::from_hours(1)).unwrap_err()),
             "check" => scope.ensure(Duration::ZERO).unwrap(),
             "commit" => {}
             _ => panic!("no step `{step}`"),

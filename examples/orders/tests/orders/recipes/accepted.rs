@@ -102,7 +102,7 @@ impl Service for AbortsEverything {
             Ok::<_, BoxError>(())
         };
         let recovery = layer(redlock.clone(), records.clone()).recovery();
-        let task = recovery.run(Duration::from_secs(2 * 3600), abort);
+        let task = recovery.run(Duration::from_hours(2), abort);
         _ = tokio::time::timeout(Duration::from_secs(59), task).await;
         self.0.job(redlock, records).await
     }

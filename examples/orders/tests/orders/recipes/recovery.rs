@@ -13,7 +13,7 @@ use tower_redlock_test::{self as fake, Service, pending_charges};
 use super::payments::{self, Booking};
 use super::{Decision, layer, provider};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The payment service's handler with its table. It leaves requests that are a day old to an
 /// operator, and has to pass all the same.
@@ -62,7 +62,7 @@ impl Service for Printed {
 
     // The recipe begins.
     async fn job(&self, redlock: Redlock, records: MemoryRecords) -> Result<(), BoxError> {
-        let min_age = Duration::from_secs(2 * 3600); // the fake provider's search lags by an hour
+        let min_age = Duration::from_hours(2); // the fake provider's search lags by an hour
         let task = layer(redlock, records).recovery().run(min_age, recover);
         _ = tokio::time::timeout(Duration::from_secs(59), task).await;
         Ok(())

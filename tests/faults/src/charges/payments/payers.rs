@@ -36,7 +36,7 @@ const SETTLED: Duration = Duration::from_secs(60);
 
 /// The time limit for the recovery to end a request. It has a pass each minute, and a fault may
 /// spoil one.
-const RECOVERED: Duration = Duration::from_secs(5 * 60);
+const RECOVERED: Duration = Duration::from_mins(5);
 
 /// The clients of all services.
 #[derive(Debug)]

@@ -476,7 +476,7 @@ mod tests {
     #[test]
     fn a_quarantine_for_a_wrong_clock_begins_at_the_right_time() {
         let mut server = Server::new();
-        let year = Duration::from_secs(365 * 24 * 60 * 60);
+        let year = Duration::from_hours(365 * 24);
         server.pass(year);
         let State::Quarantined(_) = server.state(Op::Quarantine) else { panic!("it is open") };
         server.micros = START;

@@ -84,7 +84,7 @@ include!("task.rs");
 #[allow(clippy::let_and_return)]
 fn start_recovery(once: &IdempotencyLayer<Store>) -> JoinHandle<()> {
     // The recipe begins.
-    let min_age = Duration::from_secs(15 * 60); // this long after an attempt began, the search finds its charge
+    let min_age = Duration::from_mins(15); // this long after an attempt began, the search finds its charge
     let task = tokio::spawn(once.recovery().run(min_age, recover));
     // The recipe ends.
     task
