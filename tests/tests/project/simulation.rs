@@ -155,7 +155,7 @@ fn a_connection_that_is_used_with_a_late_reply_unread_gives_two_holders() {
         let outcome = Simulation { seed, servers: 1, mistake: Some(Mistake::ResumesEarly) }.run();
         outcome.violations.iter().any(|violation| violation.contains("was held by"))
     };
-    assert!([49].into_iter().chain(0..200).any(has_two_holders));
+    assert!([127].into_iter().chain(0..200).any(has_two_holders));
 }
 
 /// The seed that detected each mistake last is tried first.
@@ -174,4 +174,4 @@ fn the_simulation_detects_every_deliberate_mistake() {
 /// A change of any timing outdates these, and the search then takes minutes. `sim --mutant` prints
 /// the new seed.
 const FOUND_BY: [u64; Mistake::ALL.len()] =
-    [1, 5, 143, 2, 47, 5, 5, 4, 82, 1, 68, 2, 2, 0, 1, 2, 9, 4, 0, 9];
+    [1, 5, 524, 0, 0, 47, 0, 45, 445, 0, 15, 1, 29, 0, 1, 0, 4, 4, 0, 9];
