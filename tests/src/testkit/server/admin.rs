@@ -25,6 +25,12 @@ impl RedisServer {
         connect(&self.options, &self.address).await.expect("the server accepts the harness")
     }
 
+    /// The number of connections of all clients except the test kit.
+    pub async fn connections(&self) -> usize {
+        let list: String = self.ask(cmd("CLIENT").arg("LIST")).await;
+        list.lines().filter(|line| line.contains(" user=default ")).count()
+    }
+
     /// The names of all keys in database 0, sorted. Expired keys and the bookkeeping of the guarded
     /// mode are left out.
     pub async fn keys(&self) -> Vec<String> {

@@ -4,16 +4,9 @@
 
 use futures_util::future::join_all;
 use redlock_core::locks::Released;
-use redlock_tests::{Fleet, HANG, RedisServer, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 
 use super::{build, settings};
-
-/// The connections of all clients except the test kit.
-async fn connections(server: &RedisServer) -> usize {
-    let list: String =
-        redis::cmd("CLIENT").arg("LIST").query_async(&mut server.connection().await).await.unwrap();
-    list.lines().filter(|line| line.contains(" user=default ")).count()
-}
 
 #[tokio::test]
 async fn pool_size_is_the_number_of_connections_per_server() {
@@ -31,7 +24,7 @@ async fn pool_size_is_the_number_of_connections_per_server() {
 
             for server in &fleet {
                 eventually(HANG, "every connection", async || {
-                    let open = connections(server).await;
+                    let open = server.connections().await;
                     assert!(open <= pool_size, "{open} connections in round {round}");
                     open == pool_size
                 })
@@ -43,7 +36,7 @@ async fn pool_size_is_the_number_of_connections_per_server() {
         }
         drop(redlock);
         for server in &fleet {
-            eventually(HANG, "an end", async || connections(server).await == 0).await;
+            eventually(HANG, "an end", async || server.connections().await == 0).await;
         }
     }
 }
@@ -53,8 +46,8 @@ async fn no_connection_is_opened_before_the_first_lock() {
     let fleet = Fleet::start(3).await;
     let redlock = build(settings(&fleet).pool_size(4));
     for server in &fleet {
-        assert_eq!(connections(server).await, 0);
+        assert_eq!(server.connections().await, 0);
     }
     redlock.lock("order").renew(false).await.unwrap().release().await;
-    eventually(HANG, "a connection", async || connections(&fleet[2]).await > 0).await;
+    eventually(HANG, "a connection", async || fleet[2].connections().await > 0).await;
 }
