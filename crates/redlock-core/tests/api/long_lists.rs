@@ -124,7 +124,7 @@ async fn round_trip(redlock: &Redlock) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn a_long_list_goes_on_in_portions_after_a_busy_key() {
     for separator in [':', ' '] {
-        let (_cluster, [redlock, other]) = distant_server().await;
+        let (cluster, [redlock, other]) = distant_server().await;
         let round_trip = round_trip(&redlock).await;
         let key = |number: usize| format!("item{separator}{number:06}");
         let busy = other.lock(key(5)).await.unwrap();
@@ -133,10 +133,14 @@ async fn a_long_list_goes_on_in_portions_after_a_busy_key() {
         let list = tokio::spawn(list.into_future());
         sleep(SECOND / 2).await;
         busy.release().await;
+        // The list polls the busy key after random pauses, so its time counts from when it has that key.
+        while cluster.server(0).holder(key(5)).is_none() && !list.is_finished() {
+            sleep(DELAY).await;
+        }
         let began = Instant::now();
 
         assert_eq!(list.await.unwrap().unwrap().len(), 3_000);
-        assert!(began.elapsed() < 60 * round_trip, "{separator:?}: {:?}", began.elapsed());
+        assert!(began.elapsed() < 25 * round_trip, "{separator:?}: {:?}", began.elapsed());
     }
 }
 
