@@ -229,6 +229,35 @@ async fn a_string_gets_its_turn_among_busy_locks_of_its_hash_in_memory_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiter_in_memory_soon_gets_the_permit_that_another_form_of_its_name_releases() {
+    for [first, second] in [[name(CAR), Key::hashed(CAR)], [Key::hashed(CAR), name(CAR)]] {
+        let redlock = Redlock::in_memory();
+        let permit = redlock.lock(&first).permits(1).await.unwrap();
+        let waiter = tokio::spawn(redlock.lock(second).permits(1).wait(60 * SECOND).into_future());
+        sleep(10 * MILLISECOND).await;
+
+        permit.release().await;
+        let began = Instant::now();
+
+        waiter.await.unwrap().unwrap().release().await;
+        assert!(began.elapsed() < 150 * MILLISECOND, "{first:?}: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_key_in_memory_pauses_for_nobody_while_no_lock_has_an_alias() {
+    let redlock = Redlock::in_memory();
+    let began = Instant::now();
+
+    for _ in 0..300 {
+        let request = redlock.lock(Key::hashed(CAR));
+        request.run(async |_| sleep(10 * MILLISECOND).await).await.unwrap();
+    }
+
+    assert_eq!(began.elapsed(), 3 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_may_have_a_name_in_several_forms() {
     let (cluster, [redlock, _]) = service(1).await;
     let [plain, hashed] = halves(CAR);
