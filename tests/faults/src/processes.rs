@@ -270,11 +270,9 @@ impl ClientSlot {
 impl Process {
     fn start(program: &Path, job: &Job) -> Self {
         let program = job.options.beside.as_deref().filter(|_| job.is_earlier).unwrap_or(program);
-        let mut job = serde_json::to_value(job).expect("JSON");
-        // The program of version 0.3.0, which `--beside` starts, refuses a job without this option.
-        job["options"]["records"] = serde_json::json!([]);
+        let job = serde_json::to_string(job).expect("JSON");
         let mut child = Command::from(clean_command(program))
-            .args([CLIENT, &job.to_string()])
+            .args([CLIENT, &job])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
