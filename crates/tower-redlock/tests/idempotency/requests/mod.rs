@@ -2,6 +2,7 @@
 
 mod fingerprints;
 mod first_requests;
+mod get_webhooks;
 mod grpc_webhooks;
 mod in_progress;
 mod inner_service;
