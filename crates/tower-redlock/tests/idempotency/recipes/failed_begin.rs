@@ -65,10 +65,12 @@ fn the_guide_has_the_failed_begin_that_is_tested() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_retry_after_a_failed_begin_is_handled_only_if_the_error_was_discarded() {
-    for policy in [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun] {
-        let failed = if policy == Unfinished::Refuse { 409 } else { 503 };
-        for (step, status, runs) in [("begin", 201, 1), ("begin, without discard", failed, 0)] {
+async fn the_retry_after_a_failed_begin_is_handled_if_the_error_was_discarded_or_under_pass_to_handler()
+ {
+    for (policy, failed) in
+        [(Unfinished::Refuse, 409), (Unfinished::PassToHandler, 201), (Unfinished::Rerun, 503)]
+    {
+        for (step, status) in [("begin", 201), ("begin, without discard", failed)] {
             let work = Work::ungated();
             let app = app(&work, &Store::default(), policy);
 
@@ -78,7 +80,7 @@ async fn the_retry_after_a_failed_begin_is_handled_only_if_the_error_was_discard
 
             assert_eq!(retry.status(), status, "{policy:?}, {step}");
             assert_eq!(is_replayed(&last), status != 409);
-            assert_eq!(work.times(), runs);
+            assert_eq!(work.times(), usize::from(status == 201));
         }
     }
 }

@@ -103,10 +103,20 @@ async fn a_success_beyond_the_limits_of_the_body_is_not_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grpc_failure_is_stored_with_a_later_record_if_and_without_webhooks() {
+async fn a_later_record_if_stores_a_grpc_refusal_but_no_failure() {
+    let layer = || webhooks().record_if(|_| true);
+
+    for place in [Place::Headers, Place::Trailers] {
+        assert_eq!(runs(layer(), move || response(place, 9)).await, 1, "{place:?}");
+        assert_eq!(runs(layer(), move || response(place, 14)).await, 2, "{place:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grpc_failure_is_not_handled_again_without_webhooks() {
     for place in [Place::Headers, Place::Trailers, Place::LateTrailers] {
-        for layer in [webhooks().record_if(|_| true), once(&Store::default())] {
-            assert_eq!(runs(layer, move || response(place, 14)).await, 1, "{place:?}");
-        }
+        let layer = once(&Store::default());
+
+        assert_eq!(runs(layer, move || response(place, 14)).await, 1, "{place:?}");
     }
 }

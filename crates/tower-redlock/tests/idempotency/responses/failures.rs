@@ -1,15 +1,17 @@
 //! A handler that fails without having called `begin_work`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::Path;
+use axum::extract::{FromRequestParts, Path, State};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use http::StatusCode;
+use http::request::Parts;
 use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, Log, eventually, own_process};
@@ -82,6 +84,71 @@ async fn the_retry_of_a_failure_reaches_a_handler_that_looks_its_work_up() {
     assert_eq!(failed.status(), 502);
     assert_eq!(text(retry).await, "found the charge");
     assert_eq!(unfinished(&layer).await, 0);
+}
+
+/// A payment service whose first database query fails.
+#[derive(Clone, Default)]
+struct Shop {
+    has_failed: Arc<AtomicBool>,
+    charges: Arc<AtomicUsize>,
+}
+
+impl Shop {
+    fn query(&self) -> Result<(), StatusCode> {
+        let has_failed = self.has_failed.swap(true, Ordering::SeqCst);
+        if has_failed { Ok(()) } else { Err(StatusCode::INTERNAL_SERVER_ERROR) }
+    }
+
+    fn pay(&self, record: &PendingRecord) -> StatusCode {
+        let work = record.begin_work();
+        let is_paid = record.unfinished_since().is_some() && self.charges() > 0;
+        if !is_paid {
+            self.charges.fetch_add(1, Ordering::SeqCst);
+        }
+        work.finish(StatusCode::CREATED)
+    }
+
+    fn charges(&self) -> usize {
+        self.charges.load(Ordering::SeqCst)
+    }
+}
+
+/// An extractor that reads the customer from the database.
+struct Customer;
+
+impl FromRequestParts<Shop> for Customer {
+    type Rejection = StatusCode;
+
+    async fn from_request_parts(_: &mut Parts, shop: &Shop) -> Result<Self, StatusCode> {
+        shop.query().map(|()| Self)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_that_fails_before_begin_work_is_listed_and_its_retry_pays_once() {
+    let in_handler = post(async |shop: State<Shop>, record: PendingRecord| {
+        shop.query().map(|()| shop.pay(&record))
+    });
+    let in_extractor =
+        post(async |_: Customer, shop: State<Shop>, record: PendingRecord| shop.pay(&record));
+
+    for (case, route) in [("handler", in_handler), ("extractor", in_extractor)] {
+        let shop = Shop::default();
+        let layer = once(&Store::default()).on_unfinished(Unfinished::PassToHandler);
+        let app = Router::new().route("/", route).layer(layer.clone()).with_state(shop.clone());
+
+        let failed = send(&app, keyed("k"), "").await;
+        let listed = unfinished(&layer).await;
+        let retry = send(&app, keyed("k"), "").await;
+        let duplicate = send(&app, keyed("k"), "").await;
+
+        assert_eq!(failed.status(), 500, "{case}");
+        assert_eq!(retry.status(), 201, "{case}");
+        assert_eq!(listed, 1, "{case}");
+        assert!(is_replayed(&duplicate), "{case}");
+        assert_eq!(shop.charges(), 1, "{case}");
+        assert_eq!(unfinished(&layer).await, 0, "{case}");
+    }
 }
 
 #[derive(serde::Deserialize)]

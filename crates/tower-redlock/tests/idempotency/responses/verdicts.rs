@@ -258,24 +258,24 @@ async fn a_refusal_without_begin_work_is_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_is_kept_if_its_retry_is_refused_or_looks_the_work_up() {
-    first(Refuse).check(&["", "ask", "argument"], &FAILURES, Kept).await;
-    first(Refuse).check(&["commit"], &["201", "402"], Kept).await;
-    first(PassToHandler).check(&["ask", "ask commit"], &FAILURES, Kept).await;
+async fn a_failure_without_begin_work_is_kept() {
+    for policy in [Refuse, PassToHandler] {
+        first(policy).check(&["", "ask", "argument", "ensure"], &FAILURES, Kept).await;
+        first(policy).check(&["commit", "ask commit"], &["201", "402"], Kept).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_is_stored_if_its_retry_would_repeat_the_work() {
-    first(PassToHandler).check(&["", "argument", "ensure"], &FAILURES, Stored).await;
+async fn a_failure_is_stored_by_a_layer_that_has_no_attempt_to_keep() {
     first(Rerun).check(&["", "ask", "argument", "ask ensure"], &FAILURES, Stored).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_error_after_a_failed_ensure_is_kept_like_a_failure() {
     let errors = &REFUSALS[1..];
-    first(Refuse).check(&["ensure", "ensure check"], errors, Kept).await;
-    first(PassToHandler).check(&["ask ensure"], errors, Kept).await;
-    first(PassToHandler).check(&["ensure"], errors, Stored).await;
+    for policy in [Refuse, PassToHandler] {
+        first(policy).check(&["ensure", "ensure check", "ask ensure"], errors, Kept).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -430,8 +430,7 @@ async fn each_failure_that_is_stored_is_logged_with_its_id() {
         work.finish(fails(record).await)
     });
 
-    for (policy, route) in [(Refuse, finishes), (PassToHandler, post(fails)), (Rerun, post(fails))]
-    {
+    for (policy, route) in [(Refuse, finishes), (Rerun, post(fails))] {
         let earlier = log.text().len();
         let app = Router::new().route("/", route).route_layer(layer(policy));
 
