@@ -145,13 +145,6 @@ impl Owner {
         stored == self.fingerprint(payload) || (stored == payload && !is_of_guest)
     }
 
-    /// Returns whether a replay could leak a signed-in user's response to somebody else. That is so
-    /// if `record` has the headers of a [`COPY`] and the idempotency key is not random. Another
-    /// user may then have chosen the same key.
-    pub(crate) fn may_not_be_caller_of(self, record: &HeaderMap) -> bool {
-        is_copy(record) && !self.has_random_key
-    }
-
     /// Returns the value of the [`NOTE`] header to store with the response: [`OF_GUEST`] if the
     /// request has neither credentials nor a random key.
     pub(crate) fn note(self) -> Option<HeaderValue> {
