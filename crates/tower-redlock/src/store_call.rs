@@ -1,5 +1,8 @@
-//! The time limit for calls of the stores of records and of fencing tokens.
+//! The time limit for calls of the stores of records and of fencing tokens, and the errors for a
+//! store that is too slow.
 
+use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -29,3 +32,16 @@ pub(crate) async fn within<T>(
 pub(crate) fn no_answer(limit: Duration) -> BoxError {
     format!("no answer within {limit:?}").into()
 }
+
+/// The error for a request that timed out in the store's admission queue, or found that queue full.
+/// The store is busy, and not down.
+#[derive(Debug)]
+pub(crate) struct Overloaded;
+
+impl fmt::Display for Overloaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("too many requests wait for the store")
+    }
+}
+
+impl Error for Overloaded {}

@@ -76,21 +76,32 @@ const IDEMPOTENCY: &[Module<'_>] = &[
     ("recorder", ALL_BELOW),
     ("request_log", "settings, identity"),
     ("recovery", ALL_BELOW),
-    ("transaction", "pending, framing, store"),
-    ("writes", "in_place, pending, settings, store, identity"),
-    ("in_place", ""),
-    ("legacy_lookup", "settings, store, identity"),
+    ("transaction", "pending, framing"),
+    ("writer", ""),
+    ("legacy_lookup", "settings, identity"),
     ("matching", ALL_BELOW),
-    ("pending", "placeholder, settings, store, identity"),
+    ("pending", "placeholder, settings, identity"),
     ("placeholder", ""),
     ("settings", ALL_BELOW),
-    ("warnings", "identity"),
+    ("warnings", ""),
     ("caller_state", ""),
     ("outcome", ""),
+    ("replay", ""),
     ("body", "framing"),
     ("framing", ""),
-    ("store", "identity"),
     ("identity", ""),
+];
+
+/// The modules of `tower-redlock/src/records`.
+const RECORDS: &[Module<'_>] = &[
+    ("locked", ALL_BELOW),
+    ("begin", ALL_BELOW),
+    ("running", ALL_BELOW),
+    ("late_write", "writer"),
+    ("writer", "id"),
+    ("store", ALL_BELOW),
+    ("id", "fingerprint"),
+    ("fingerprint", ""),
 ];
 
 /// Returns the modules of a table in ARCHITECTURE.md.
@@ -136,6 +147,7 @@ fn modules_import_only_what_the_architecture_allows() {
         ("tower-redlock", "", table(&architecture, "tower-redlock").as_slice()),
         ("tower-redlock", "lock", LOCK),
         ("tower-redlock", "idempotency", IDEMPOTENCY),
+        ("tower-redlock", "records", RECORDS),
     ] {
         let heading = format!("the table of {library}/src/{room}");
         let floor = |name: &str| modules.iter().position(|(module, _)| *module == name);

@@ -14,12 +14,12 @@ use http::request::Parts;
 
 use super::identity::legacy::LegacyIds;
 use super::identity::legacy::owner::is_copy;
-use super::identity::record_id::RecordId;
 use super::identity::request::Identity;
 use super::settings::RecordSettings;
-use super::store::Entry;
-use super::store::erased::Store;
-use super::store::record::Record;
+use crate::records::RecordId;
+use crate::records::store::Entry;
+use crate::records::store::erased::Store;
+use crate::records::store::record::Record;
 use crate::store_call::in_time;
 use crate::{BoxError, grpc};
 

@@ -11,9 +11,9 @@ use sqlx::{Database, Transaction};
 
 use super::framing;
 use super::pending::PendingRecord;
-use super::store::sql::statement::RunStatement;
-use super::store::sql::{row, write_result};
-use super::store::{Entry, Existing, WriteResult};
+use crate::records::store::sql::statement::RunStatement;
+use crate::records::store::sql::{row, write_result};
+use crate::records::store::{Entry, Existing, WriteResult};
 use crate::work::Mark;
 use crate::{BoxError, grpc};
 

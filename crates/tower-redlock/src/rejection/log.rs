@@ -7,8 +7,9 @@ use std::fmt;
 use http::StatusCode;
 use redlock_core::Key;
 
-use super::{Incidents, Overloaded, Rejection, RejectionKind};
+use super::{Incidents, Rejection, RejectionKind};
 use crate::cause::{Escaped, shortened};
+use crate::store_call::Overloaded;
 
 /// The fields that identify a lock in a log event.
 #[derive(Clone, Copy, Debug, Default)]

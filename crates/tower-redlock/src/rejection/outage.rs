@@ -2,8 +2,6 @@
 //! requests of one layer. Also remembers when the layer has logged its other failures.
 
 use std::collections::HashMap;
-use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,19 +22,6 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// quiet service may have had no successful request in between, which would have ended the earlier
 /// one.
 const NEW_PERIOD_AFTER: Duration = Duration::from_secs(60);
-
-/// The error for a request that timed out in the store's admission queue, or found that queue full.
-/// The store is busy, and not down.
-#[derive(Debug)]
-pub(crate) struct Overloaded;
-
-impl fmt::Display for Overloaded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("too many requests wait for the store")
-    }
-}
-
-impl Error for Overloaded {}
 
 /// The outages, overloads and other failures that the requests of a layer have met. Clones share
 /// the state.

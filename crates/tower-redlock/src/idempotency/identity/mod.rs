@@ -2,11 +2,11 @@
 //! id and the fingerprint are computed from these facts.
 
 pub(super) mod caller;
-pub(super) mod fingerprint;
+mod fingerprint;
 pub(super) mod json;
 pub(super) mod key_hash;
 pub(super) mod key_source;
 pub(super) mod legacy;
 mod multipart;
-pub(super) mod record_id;
+mod record_id;
 pub(super) mod request;

@@ -10,7 +10,7 @@ use crate::{Work, keyed, send};
 
 /// The printed statements that move the records of the schema `acme` to `public`.
 fn printed_merge() -> String {
-    let page = include_str!("../../../src/idempotency/store/sql/mod.rs");
+    let page = include_str!("../../../src/records/store/sql/mod.rs");
     let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("sql"));
     blocks.find(|block| block.contains("acme.idempotency_records")).unwrap().replace("///", "")
 }

@@ -68,7 +68,7 @@ async fn the_error_of_a_store_is_escaped() {
     send(&app, keyed("k"), "").await;
     layer.detached().finished().await;
 
-    assert_escaped(&log, "the layer tries again");
+    assert_escaped(&log, "the write is repeated");
     assert_escaped(&log, "the request may count as interrupted");
 }
 

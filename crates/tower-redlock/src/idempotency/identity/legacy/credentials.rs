@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::subject;
 use crate::idempotency::identity::caller::Caller;
-use crate::idempotency::identity::fingerprint::hash;
+use crate::records::fingerprint::hash;
 
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 

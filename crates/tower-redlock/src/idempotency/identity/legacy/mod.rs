@@ -17,7 +17,7 @@ use http::request::Parts;
 use self::owner::Owner;
 use super::caller::Caller;
 use super::key_source::KeySource;
-use super::record_id::RecordId;
+use crate::records::RecordId;
 use crate::spelling;
 
 /// The ids under which a layer without `caller` may have stored something about a request.

@@ -17,8 +17,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::credentials::CALLER_HEADERS;
 use super::random_key::is_random;
-use crate::idempotency::identity::fingerprint::{Fingerprint, hash};
 use crate::idempotency::identity::key_source::KeySource;
+use crate::records::fingerprint::{Fingerprint, hash};
 
 /// The stored header that labels a record under a legacy id, because stores have no field for such
 /// a label. It is removed from each replay. Its name and its values must not change.

@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
-use crate::idempotency::identity::fingerprint::hash;
 use crate::idempotency::identity::json::Json;
+use crate::records::fingerprint::hash;
 
 // Do not change the lists in this file. Stored ids depend on them, so after a change, retries would
 // no longer find their first requests.

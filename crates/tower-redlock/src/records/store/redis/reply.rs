@@ -4,7 +4,7 @@ use redlock_core::__private::client::Reply;
 
 use super::error::Failure;
 use super::format::Fields;
-use crate::idempotency::store::WriteResult;
+use crate::records::store::WriteResult;
 
 pub(super) fn number(reply: &Reply) -> Result<u64, Failure> {
     let Reply::Integer(number @ 0..) = reply else { return Err(Failure::unexpected_reply()) };

@@ -17,8 +17,8 @@ use super::pooler::Pooler;
 use super::queue::Queue;
 use super::statement::{Preparation, RunStatement, Statement, StatementResult};
 use crate::BoxError;
-use crate::idempotency::store::cleanup::EveryMinute;
-use crate::idempotency::store::overdue::Overdue;
+use crate::records::store::cleanup::EveryMinute;
+use crate::records::store::overdue::Overdue;
 
 /// The maximum number of tries of one statement, including the first.
 const MAX_RUNS: u32 = 5;

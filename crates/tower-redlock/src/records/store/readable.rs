@@ -7,7 +7,7 @@ use std::fmt;
 use super::Attempt;
 use crate::BoxError;
 use crate::cause::{Escaped, root_cause};
-use crate::idempotency::identity::record_id::RecordId;
+use crate::records::id::RecordId;
 
 /// The unfinished requests whose records can be read.
 #[derive(Clone, Default)]

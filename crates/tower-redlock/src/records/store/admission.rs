@@ -19,8 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::BoxError;
-use crate::rejection::Overloaded;
-use crate::store_call::{STORE_WAIT, no_answer};
+use crate::store_call::{Overloaded, STORE_WAIT, no_answer};
 
 /// A request waits in the queue for at most `WAITS` times [`STORE_WAIT`]. That is as long as the
 /// request's three calls to the store may take together. After a longer wait, its client would be
@@ -49,13 +48,13 @@ const MAX_WAITING_BYTES: usize = 256 << 20;
 /// ordinary payments out of the queue.
 const SMALL_BODY: usize = 16 << 10;
 
-/// The queue in which new requests wait while a [`RecordStore`](crate::idempotency::RecordStore) is
+/// The queue in which new requests wait while a [`RecordStore`](crate::records::RecordStore) is
 /// busy.
 ///
 /// It lets an [overloaded](crate::guide::overload) store finish the requests that it has begun.
 /// `SqlRecords` and `RedisRecords` have such a queue. To give your own store one, keep an
 /// `Admission` in it, and return that from
-/// [`RecordStore::admission`](crate::idempotency::RecordStore::admission).
+/// [`RecordStore::admission`](crate::records::RecordStore::admission).
 ///
 /// # How the queue works
 ///

@@ -6,12 +6,12 @@ use sqlx::{ColumnIndex, Decode, Row, Type};
 
 use super::statement::Statement;
 use crate::BoxError;
-use crate::idempotency::identity::fingerprint::Fingerprint;
-use crate::idempotency::identity::record_id::RecordId;
-use crate::idempotency::store::header_lines;
-use crate::idempotency::store::readable::DamagedRecord;
-use crate::idempotency::store::record::{Record, unix_now};
-use crate::idempotency::store::{Attempt, Entry, Existing};
+use crate::records::fingerprint::Fingerprint;
+use crate::records::id::RecordId;
+use crate::records::store::header_lines;
+use crate::records::store::readable::DamagedRecord;
+use crate::records::store::record::{Record, unix_now};
+use crate::records::store::{Attempt, Entry, Existing};
 
 /// Selects the columns of an entry, and whether the server is read-only. The SQL comment makes
 /// Pgpool-II send the query to the primary, and has to be at the very start for that. Pgpool-II 4.3

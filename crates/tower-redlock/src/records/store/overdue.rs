@@ -13,8 +13,8 @@ use super::RecordStore;
 use super::cleanup::EveryMinute;
 use super::readable::{Damage, Readable};
 use super::record::unix_now;
-use crate::idempotency::identity::record_id::RecordId;
 use crate::metric::emit;
+use crate::records::id::RecordId;
 use crate::store_call::in_time;
 
 /// The age at which an unfinished request counts as overdue. By then, its handler has usually ended

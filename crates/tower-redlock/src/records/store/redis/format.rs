@@ -10,12 +10,12 @@ use bytes::Bytes;
 use http::StatusCode;
 use redlock_core::FencingToken;
 
-use crate::idempotency::identity::fingerprint::Fingerprint;
-use crate::idempotency::identity::record_id::RecordId;
-use crate::idempotency::store::header_lines;
-use crate::idempotency::store::readable::DamagedRecord;
-use crate::idempotency::store::record::{Record, unix_now};
-use crate::idempotency::store::{Attempt, Entry};
+use crate::records::fingerprint::Fingerprint;
+use crate::records::id::RecordId;
+use crate::records::store::header_lines;
+use crate::records::store::readable::DamagedRecord;
+use crate::records::store::record::{Record, unix_now};
+use crate::records::store::{Attempt, Entry};
 
 const VERSION: &str = "1";
 

@@ -39,7 +39,7 @@ use super::readable::Listing;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
-use crate::idempotency::identity::record_id::RecordId;
+use crate::records::id::RecordId;
 
 /// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget a
 /// connection that has been idle for four minutes.
@@ -637,7 +637,7 @@ mod tests {
 
         use tokio::time::Instant;
 
-        use crate::idempotency::Fingerprint;
+        use crate::records::Fingerprint;
 
         let records = SqlRecords::connect("sqlite::memory:").await.unwrap();
         records.create_table().await.unwrap();

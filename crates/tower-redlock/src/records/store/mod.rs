@@ -2,15 +2,15 @@
 
 pub(super) mod admission;
 mod cleanup;
-pub(super) mod erased;
+pub(crate) mod erased;
 mod header_lines;
 pub(super) mod memory;
 mod overdue;
 pub(crate) mod readable;
-pub(super) mod record;
+pub(crate) mod record;
 pub(super) mod redis;
 #[cfg(feature = "sql")]
-pub(super) mod sql;
+pub(crate) mod sql;
 
 #[cfg(all(feature = "postgres", not(any(feature = "tls-aws-lc", feature = "tls-ring"))))]
 compile_error!(
@@ -23,20 +23,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlock_core::FencingToken;
+use redlock_core::{FencingToken, Redlock};
 
 use self::admission::Admission;
+use self::memory::MemoryRecords;
 use self::record::{Record, unix_now};
-use super::identity::fingerprint::Fingerprint;
-use super::identity::record_id::RecordId;
+use super::fingerprint::Fingerprint;
+use super::id::RecordId;
 use crate::BoxError;
 
 /// The minimum time for which an attempt without a response is stored. It is longer than the usual
 /// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out
 /// the outcome.
-pub(super) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
+pub(crate) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
 
-/// The storage in which an [`IdempotencyLayer`](super::IdempotencyLayer) keeps its records.
+/// The storage in which an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) keeps its records.
 ///
 /// This crate has three stores: `SqlRecords` with the `sqlite` or `postgres` feature,
 /// [`RedisRecords`](super::RedisRecords), and [`MemoryRecords`](super::MemoryRecords) for tests.
@@ -120,8 +121,8 @@ pub trait RecordStore: Send + Sync + 'static {
     ///
     /// Store [`Attempt::latest_at`] too. Each write has to replace the stored value, even if the
     /// new value is `None`. A store that does not keep `latest_at` is still safe, but
-    /// [`Recovery::run`](super::Recovery::run) then has to estimate the start of the latest attempt
-    /// from the expiry. Under [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) with
+    /// [`Recovery::run`](crate::idempotency::Recovery::run) then has to estimate the start of the latest attempt
+    /// from the expiry. Under [`Unfinished::PassToHandler`](crate::idempotency::Unfinished::PassToHandler) with
     /// a `keep_for` above 30 days, the estimate delays the abort of a request by the part of
     /// `keep_for` that exceeds 30 days. With a `keep_for` of `Duration::MAX`, the request is never
     /// aborted.
@@ -212,7 +213,7 @@ pub trait RecordStore: Send + Sync + 'static {
     ///
     /// An attempt whose start is in the year 9999 is not a request. It is a
     /// [second record](crate::IdempotencyLayer#second-records) by which a retry finds its
-    /// first request. Return it like any other attempt; [`Recovery`](super::Recovery) filters it
+    /// first request. Return it like any other attempt; [`Recovery`](crate::idempotency::Recovery) filters it
     /// out.
     ///
     /// # Errors
@@ -279,7 +280,7 @@ pub struct Attempt {
     pub started_at: u64,
     /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if
     /// the process or the store that wrote the attempt does not keep this time.
-    /// [`Recovery::lock`](super::Recovery::lock) then fills this field with an upper bound: the
+    /// [`Recovery::lock`](crate::idempotency::Recovery::lock) then fills this field with an upper bound: the
     /// latest time at which the attempt can have begun.
     pub latest_at: Option<u64>,
     /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
@@ -316,7 +317,7 @@ impl Attempt {
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
-    /// # use tower_redlock::idempotency::{Attempt, Fingerprint};
+    /// # use tower_redlock::records::{Attempt, Fingerprint};
     /// # let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     /// # let fingerprint = Fingerprint::from_bytes([0; 32]);
     /// let attempt = Attempt::new(fingerprint, now - 3600, u64::MAX);
@@ -331,7 +332,7 @@ impl Attempt {
 
     /// Returns the Unix time at which the latest attempt began, or an upper bound for it if
     /// `latest_at` is not stored.
-    pub(super) fn idle_since(&self) -> u64 {
+    pub(crate) fn idle_since(&self) -> u64 {
         // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so
         // no attempt began later than `by_expiry`.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
@@ -394,6 +395,26 @@ impl From<WriteResult> for Begun {
             WriteResult::Stored => Self::Stored,
             WriteResult::Superseded => Self::Superseded,
         }
+    }
+}
+
+/// Returns whether this error proves that the store has written nothing. Only errors of this
+/// crate's stores can prove that.
+pub(super) fn is_refused(error: &BoxError) -> bool {
+    let checks: &[fn(&BoxError) -> bool] = &[
+        memory::is_refused,
+        redis::is_refused,
+        #[cfg(feature = "sql")]
+        sql::is_refused,
+    ];
+    checks.iter().any(|is_refused| is_refused(error))
+}
+
+/// Prepares a store for the records that are written under the locks of `redlock`.
+pub(crate) fn attach<T: RecordStore>(store: &T, redlock: &Redlock) {
+    store.inherit_key_prefix(redlock.config().key_prefix());
+    if redlock.config().groups().any(|(_, servers)| !servers.is_empty()) {
+        MemoryRecords::warn_if_used_as::<T>();
     }
 }
 

@@ -6,14 +6,14 @@ use redlock_core::FencingToken;
 use super::admission::Admission;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
-use crate::idempotency::identity::record_id::RecordId;
+use crate::records::id::RecordId;
 use crate::{Boundary, BoxError};
 
 type Call<'a, T> = Boundary<'a, Result<T, BoxError>>;
 
 /// The methods of [`RecordStore`] that a request calls. Those with a default are forwarded too,
 /// because a store may have its own.
-pub(in crate::idempotency) trait Store: Send + Sync {
+pub(crate) trait Store: Send + Sync {
     fn find<'a>(&'a self, id: &'a RecordId) -> Call<'a, Option<Entry>>;
 
     fn peek<'a>(&'a self, id: &'a RecordId) -> Call<'a, Option<Entry>>;

@@ -6,10 +6,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, DATE, PROXY_AUTHENTICATE};
 use http::header::{TE, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use crate::grpc;
-use crate::idempotency::identity::fingerprint::Fingerprint;
+use crate::records::fingerprint::Fingerprint;
 
 /// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in
 /// a replay.
@@ -72,13 +71,6 @@ impl Record {
         self.expires_at <= unix_now()
     }
 
-    /// Returns whether the response is a 5xx, or has a gRPC status other than OK in its headers or
-    /// trailers.
-    pub(crate) fn is_error(&self) -> bool {
-        let grpc = [&self.headers, &self.trailers].map(|fields| fields.get(grpc::STATUS));
-        self.status.is_server_error() || grpc.into_iter().flatten().any(|status| status != "0")
-    }
-
     /// Returns whether this record, as read from a store, equals `other`. Expiries are capped at
     /// `i64::MAX` first, as a SQL store caps them.
     pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
@@ -112,18 +104,6 @@ impl Record {
             fields.map(|(name, value)| name.as_str().len() + value.len() + 64).sum();
         fields + self.body.as_ref().map_or(0, Bytes::len)
     }
-
-    /// Builds the response to replay, if the body was stored.
-    pub(crate) fn response(&self) -> Option<Response<Bytes>> {
-        let mut response = Response::new(self.body.clone()?);
-        *response.status_mut() = self.status;
-        *response.headers_mut() = self.headers.clone();
-        response
-            .headers_mut()
-            .insert(crate::idempotency::REPLAYED, HeaderValue::from_static("true"));
-        publish_expiry(self.expires_at, response.headers_mut());
-        Some(response)
-    }
 }
 
 /// Leaves out the headers and the body, because they may be confidential.
@@ -135,14 +115,6 @@ impl fmt::Debug for Record {
             .field("expires_at", &self.expires_at)
             .finish_non_exhaustive()
     }
-}
-
-/// Sets the header with the number of seconds until the record expires. A record that never expires
-/// reports a century.
-pub(crate) fn publish_expiry(expires_at: u64, headers: &mut HeaderMap) {
-    const CENTURY: u64 = 100 * 365 * 24 * 3_600;
-    let left = expires_at.saturating_sub(unix_now());
-    headers.insert(crate::idempotency::EXPIRES_IN, left.min(CENTURY).into());
 }
 
 fn replayable(mut headers: HeaderMap) -> HeaderMap {

@@ -39,7 +39,7 @@ use super::readable::Listing;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
-use crate::idempotency::identity::record_id::RecordId;
+use crate::records::id::RecordId;
 
 /// The maximum number of entries that one script call reads or deletes, because a script blocks
 /// Redis while it runs.

@@ -13,7 +13,7 @@ use redlock_core::FencingToken;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
-use crate::idempotency::identity::record_id::RecordId;
+use crate::records::id::RecordId;
 
 /// A store in the memory of this process, for tests. A new process has no records, so it handles
 /// the retries of earlier requests again. In production, use `SqlRecords` or `RedisRecords`, even
@@ -324,8 +324,8 @@ mod tests {
     use http::{HeaderValue, StatusCode};
 
     use super::*;
-    use crate::idempotency::identity::fingerprint::Fingerprint;
-    use crate::idempotency::store::record::unix_seconds;
+    use crate::records::fingerprint::Fingerprint;
+    use crate::records::store::record::unix_seconds;
 
     fn id(number: u8) -> RecordId {
         RecordId::from_bytes([number; 32])

@@ -1,0 +1,112 @@
+//! The id of a record.
+
+use std::error::Error;
+use std::fmt;
+use std::str::FromStr;
+
+use redlock_core::Key;
+
+use super::fingerprint::Fingerprint;
+
+/// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the
+/// caller, the method, the path and the `Idempotency-Key`.
+///
+/// The layer inserts it into the extensions of a request. A handler can pass it on to another
+/// service, as the idempotency key and as the reference of a charge. While that service remembers
+/// the key, it does the work once, even if the handler runs twice.
+///
+/// ```
+/// use axum::Extension;
+/// use tower_redlock::idempotency::RecordId;
+///
+/// async fn pay(Extension(id): Extension<RecordId>) {
+///     // The first 32 of 64 digits, because some providers refuse more than 36 characters.
+///     let reference = &id.to_string()[..32];
+///     let request = http::Request::post("https://provider.example/charges")
+///         .header("idempotency-key", reference);
+/// #   assert!(request.body(()).is_ok());
+/// }
+/// ```
+///
+/// Once your service is in use, do not change the length or the spelling of the references that it
+/// sends. Otherwise a retry sends the provider a different key than its first attempt did, and does
+/// not find the charge of that attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct RecordId {
+    hash: [u8; 32],
+}
+
+impl RecordId {
+    pub(crate) fn from_bytes(hash: [u8; 32]) -> Self {
+        Self { hash }
+    }
+
+    /// Returns the id to which an alias leads. An alias has it in the place of its fingerprint.
+    pub(crate) fn from_alias(fingerprint: Fingerprint) -> Self {
+        Self::from_bytes(*fingerprint.as_bytes())
+    }
+
+    /// The key that is locked while a request with this id is handled.
+    pub(crate) fn lock_key(&self) -> Key {
+        Key::hashed(format!("idempotency:{self}"))
+    }
+}
+
+/// Writes the id as 64 hexadecimal digits.
+impl fmt::Display for RecordId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut digits = [0; 64];
+        f.write_str(base16ct::lower::encode_str(&self.hash, &mut digits).map_err(|_| fmt::Error)?)
+    }
+}
+
+impl fmt::Debug for RecordId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RecordId({:02x}{:02x}…)", self.hash[0], self.hash[1])
+    }
+}
+
+/// Parses the 64 hexadecimal digits of `Display`, for an id that the application has stored.
+impl FromStr for RecordId {
+    type Err = InvalidRecordId;
+
+    fn from_str(text: &str) -> Result<Self, InvalidRecordId> {
+        let mut hash = [0; 32];
+        if text.len() != 2 * hash.len() || base16ct::mixed::decode(text, &mut hash).is_err() {
+            return Err(InvalidRecordId(()));
+        }
+        Ok(Self::from_bytes(hash))
+    }
+}
+
+/// The error for a string that is not a [`RecordId`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvalidRecordId(());
+
+impl fmt::Display for InvalidRecordId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("invalid record id: expected 64 hexadecimal digits")
+    }
+}
+
+impl Error for InvalidRecordId {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_id_is_parsed_from_64_hexadecimal_digits() {
+        let digits = "0123456789abcdef".repeat(4);
+        assert_eq!(digits.parse::<RecordId>().unwrap().to_string(), digits);
+        for text in [
+            String::new(),
+            digits[1..].to_owned(),
+            format!("{digits}0"),
+            digits.replace('0', "+"),
+            digits.replace("01", "é"),
+        ] {
+            assert!(text.parse::<RecordId>().is_err(), "{text}");
+        }
+    }
+}
