@@ -100,6 +100,7 @@ const RECORDS: &[Module<'_>] = &[
     ("late_write", "writer"),
     ("writer", "id"),
     ("store", ALL_BELOW),
+    ("label", ""),
     ("id", "fingerprint"),
     ("fingerprint", ""),
 ];

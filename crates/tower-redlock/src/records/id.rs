@@ -20,23 +20,38 @@ use super::fingerprint::Fingerprint;
 /// use tower_redlock::idempotency::RecordId;
 ///
 /// async fn pay(Extension(id): Extension<RecordId>) {
-///     // The first 32 of 64 digits, because some providers refuse more than 36 characters.
-///     let reference = &id.to_string()[..32];
 ///     let request = http::Request::post("https://provider.example/charges")
-///         .header("idempotency-key", reference);
+///         .header("idempotency-key", id.reference());
 /// #   assert!(request.body(()).is_ok());
 /// }
 /// ```
-///
-/// Once your service is in use, do not change the length or the spelling of the references that it
-/// sends. Otherwise a retry sends the provider a different key than its first attempt did, and does
-/// not find the charge of that attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RecordId {
     hash: [u8; 32],
 }
 
 impl RecordId {
+    /// Returns the first 32 of the id's 64 hexadecimal digits. Send this reference to a payment
+    /// provider, as the idempotency key and as the reference of the charge. The whole id does not
+    /// fit, because some providers refuse more than 36 characters. `redlock records` accepts a
+    /// reference in place of the id of an unfinished record.
+    ///
+    /// **A running service that sends all 64 digits, or any other part of the id, must not switch to
+    /// this method.** A retry would send the provider a different key than its first attempt did. It
+    /// would not find the charge of that attempt, and would charge again.
+    ///
+    /// ```
+    /// use tower_redlock::records::RecordId;
+    ///
+    /// let id: RecordId = "0123456789abcdef".repeat(4).parse()?;
+    /// assert_eq!(id.reference(), "0123456789abcdef0123456789abcdef");
+    /// # Ok::<(), tower_redlock::records::InvalidRecordId>(())
+    /// ```
+    #[must_use]
+    pub fn reference(&self) -> String {
+        base16ct::lower::encode_string(&self.hash[..16])
+    }
+
     pub(crate) fn from_bytes(hash: [u8; 32]) -> Self {
         Self { hash }
     }

@@ -32,6 +32,7 @@
 pub(crate) mod begin;
 pub(crate) mod fingerprint;
 pub(crate) mod id;
+mod label;
 mod late_write;
 pub(crate) mod locked;
 pub(crate) mod running;
@@ -40,6 +41,7 @@ pub(crate) mod writer;
 
 pub use self::fingerprint::Fingerprint;
 pub use self::id::{InvalidRecordId, RecordId};
+pub use self::label::Label;
 pub use self::store::admission::Admission;
 pub use self::store::memory::MemoryRecords;
 pub use self::store::record::Record;

@@ -30,6 +30,7 @@ use self::memory::MemoryRecords;
 use self::record::{Record, unix_now};
 use super::fingerprint::Fingerprint;
 use super::id::RecordId;
+use super::label::Label;
 use crate::BoxError;
 
 /// The minimum time for which an attempt without a response is stored. It is longer than the usual
@@ -286,19 +287,27 @@ pub struct Attempt {
     /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
     /// [clamp it](RecordStore#large-expiries).
     pub expires_at: u64,
+    /// What the attempt belongs to, for an operator. A store may ignore this field.
+    pub label: Label,
 }
 
 impl Attempt {
-    /// Creates an attempt without [`latest_at`](Self::latest_at).
+    /// Creates an attempt without [`latest_at`](Self::latest_at), and with an empty label.
     #[must_use]
     pub fn new(fingerprint: Fingerprint, started_at: u64, expires_at: u64) -> Self {
-        Self { fingerprint, started_at, latest_at: None, expires_at }
+        Self { fingerprint, started_at, latest_at: None, expires_at, label: Label::default() }
     }
 
     /// Sets [`latest_at`](Self::latest_at).
     #[must_use]
     pub fn with_latest_at(self, latest_at: Option<u64>) -> Self {
         Self { latest_at, ..self }
+    }
+
+    /// Sets the [`label`](Self::label).
+    #[must_use]
+    pub fn with_label(self, label: Label) -> Self {
+        Self { label, ..self }
     }
 
     /// If this attempt is only a [second record](crate::IdempotencyLayer#second-records) of a

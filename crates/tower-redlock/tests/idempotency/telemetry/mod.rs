@@ -2,6 +2,7 @@
 
 mod forged_lines;
 mod ignored_records;
+mod labels;
 mod log_floods;
 mod lost_events;
 #[cfg(feature = "metrics")]

@@ -12,6 +12,7 @@ use redlock_core::FencingToken;
 
 use crate::records::fingerprint::Fingerprint;
 use crate::records::id::RecordId;
+use crate::records::label::Label;
 use crate::records::store::header_lines;
 use crate::records::store::readable::DamagedRecord;
 use crate::records::store::record::{Record, unix_now};
@@ -107,6 +108,10 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
         Entry::Finished(record) => record.body.clone(),
     };
+    let headers = match entry {
+        Entry::Unfinished(attempt) => attempt.label.encode(),
+        Entry::Finished(record) => header_lines::encode(&record.headers),
+    };
     let fields: [(&'static str, Bytes); 10] = [
         ("version", VERSION.into()),
         ("state", state.into()),
@@ -115,7 +120,7 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         ("fingerprint", fingerprint.as_bytes().to_vec().into()),
         ("started_at", started_at.into()),
         ("status", of_record(|record| record.status.as_u16().to_string().into())),
-        ("headers", of_record(|record| header_lines::encode(&record.headers).into())),
+        ("headers", headers.into()),
         ("trailers", of_record(|record| header_lines::encode(&record.trailers).into())),
         ("body", body.unwrap_or_default()),
     ];
@@ -173,7 +178,9 @@ fn entry(mut fields: Fields) -> Result<Entry, &'static str> {
     let body = match bytes("state")? {
         b"attempt" => {
             let attempt = Attempt::new(fingerprint, number("started_at")?, expires_at);
-            return Ok(Entry::Unfinished(attempt.with_latest_at(body.as_deref().and_then(parse))));
+            let attempt = attempt.with_latest_at(body.as_deref().and_then(parse));
+            let label = Label::decode(fields.get("headers").unwrap_or_default());
+            return Ok(Entry::Unfinished(attempt.with_label(label)));
         }
         b"response" => Some(body.ok_or("body")?.into()),
         b"no-body" => None,

@@ -8,6 +8,7 @@ use super::statement::Statement;
 use crate::BoxError;
 use crate::records::fingerprint::Fingerprint;
 use crate::records::id::RecordId;
+use crate::records::label::Label;
 use crate::records::store::header_lines;
 use crate::records::store::readable::DamagedRecord;
 use crate::records::store::record::{Record, unix_now};
@@ -184,7 +185,7 @@ pub(crate) fn write(
         Entry::Unfinished(attempt) => write
             .bytes(attempt.fingerprint.as_bytes().to_vec())
             .number(0)
-            .bytes(Vec::new())
+            .bytes(attempt.label.encode())
             .bytes(Vec::new())
             .bytes(Vec::new())
             // An attempt stores `latest_at` in the `kept` column. Stored attempts have it there,
@@ -281,7 +282,8 @@ where
         // the column is a flag that says whether the body is stored. So the values 0 and 1 are
         // never read as times: in an attempt, they mean that `latest_at` is not stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
-        return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at)));
+        let label = Label::decode(&row.try_get::<Vec<u8>, _>("headers").unwrap_or_default());
+        return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at).with_label(label)));
     }
     let status = u16::try_from(row.try_get::<i64, _>("status")?)?;
     let body = row.try_get::<Vec<u8>, _>("body")?;
