@@ -15,6 +15,7 @@ use crate::guards::Guards;
 use crate::key::Key;
 pub use crate::node::redis::diagnostics::key_reader::KeyReader;
 pub use crate::node::redis::diagnostics::server_facts::{MemoryFacts, ServerFacts};
+pub use crate::redlock::calls::RunningCall;
 use crate::redlock::{Provisioned, Redlock};
 use crate::request::{LockRequest, ReportOutage};
 pub use crate::telemetry::OncePerRecorder;
@@ -132,6 +133,7 @@ impl LockRequestExt for LockRequest {
 pub trait RedlockExt {
     fn register_metrics(&self, name: &'static str);
     fn refuse_jobs(&self, refuses: bool);
+    fn begin_call(&self) -> RunningCall;
     fn provision_for_cli(&self) -> impl Future<Output = Result<Provisioned, LockError>> + Send;
 }
 
@@ -142,6 +144,10 @@ impl RedlockExt for Redlock {
 
     fn refuse_jobs(&self, refuses: bool) {
         Self::refuse_jobs(self, refuses)
+    }
+
+    fn begin_call(&self) -> RunningCall {
+        Self::begin_call(self)
     }
 
     fn provision_for_cli(&self) -> impl Future<Output = Result<Provisioned, LockError>> + Send {

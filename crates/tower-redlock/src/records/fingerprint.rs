@@ -10,8 +10,10 @@ use sha2::{Digest, Sha256};
 /// store can test guesses of a body only if the key can be guessed, or if the response repeats it.
 /// In these cases, leave a short secret such as a PIN out with
 /// [`fingerprint`](crate::idempotency::IdempotencyLayer::fingerprint).
+///
+/// The records of [`Once`](crate::Once) have constant fingerprints, because `Once` compares no payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Fingerprint([u8; 32]);
+pub struct Fingerprint(pub(super) [u8; 32]);
 
 impl Fingerprint {
     /// Creates a fingerprint from stored bytes.

@@ -9,7 +9,8 @@ use redlock_core::Key;
 use super::fingerprint::Fingerprint;
 
 /// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the
-/// caller, the method, the path and the `Idempotency-Key`.
+/// caller, the method, the path and the `Idempotency-Key`. For a call of [`Once`](crate::Once), it is a
+/// hash of the name and the key.
 ///
 /// The layer inserts it into the extensions of a request. A handler can pass it on to another
 /// service, as the idempotency key and as the reference of a charge. While that service remembers

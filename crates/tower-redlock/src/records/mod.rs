@@ -15,7 +15,8 @@
 //! process gets that lock and finds an `Attempt`, the earlier work was interrupted, and its outcome
 //! is unknown. A [`Record`] has the result of finished work.
 //!
-//! [`IdempotencyLayer`](crate::IdempotencyLayer) writes these entries for HTTP requests.
+//! [`IdempotencyLayer`](crate::IdempotencyLayer) writes these entries for HTTP requests, and
+//! [`Once`](crate::Once) for queue messages and scheduled jobs. Both can share one store.
 //!
 //! # Choosing a store
 //!
@@ -30,6 +31,7 @@
 //! For any other database, implement [`RecordStore`].
 
 pub(crate) mod begin;
+pub(crate) mod call;
 pub(crate) mod fingerprint;
 pub(crate) mod id;
 mod label;

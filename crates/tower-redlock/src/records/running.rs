@@ -95,6 +95,8 @@ enum LastWrite {
     Save(Record),
     /// The attempt is removed.
     Remove,
+    /// This attempt replaces the stored one.
+    Replace(Attempt),
 }
 
 /// The entry of work that runs under the lock of `W`. [`begin`](super::begin::begin) stores its
@@ -125,6 +127,10 @@ impl<W: Writer> RunningRecord<W> {
         reruns: Reruns,
     ) -> Self {
         Self { writer, target: Target { store, id, token, reruns, is_rerun: false } }
+    }
+
+    pub(crate) fn writer(&self) -> &W {
+        &self.writer
     }
 
     /// Returns whether a write may still reach the store after the lock has ended. By then a retry
@@ -186,6 +192,19 @@ impl<W: Writer> RunningRecord<W> {
     pub(crate) async fn remove(&self) {
         if self.target.reruns != Reruns::Untracked {
             self.remove_first_attempt(self.may_be_written_late()).await;
+        }
+    }
+
+    /// Replaces the attempt with another one, because the work has ended without a result.
+    pub(crate) async fn replace(&self, attempt: Attempt) {
+        let Target { store, id, token, .. } = &self.target;
+        if token.is_some() {
+            self.write_last(LastWrite::Replace(attempt), true).await;
+            return;
+        }
+        // Without a fencing token, a late write could replace the attempt of a rerun.
+        if let Err(error) = in_time(store.begin(id, attempt, Existing::Replace, None)).await {
+            W::warn(id, WriteProblem::Failed(&error));
         }
     }
 
@@ -319,6 +338,9 @@ impl Target {
         let record = match write {
             LastWrite::Save(record) => record,
             LastWrite::Remove => return store.abort(id, *token).await,
+            LastWrite::Replace(attempt) => {
+                return store.begin(id, *attempt, Existing::Replace, *token).await;
+            }
         };
         let written = store.save(id, record.clone(), *token).await?;
         if written == WriteResult::Superseded
@@ -338,7 +360,7 @@ impl Target {
 fn cost(write: &LastWrite) -> u32 {
     let bytes = match write {
         LastWrite::Save(record) => WRITE_OVERHEAD + record.content_size(),
-        LastWrite::Remove => WRITE_OVERHEAD,
+        LastWrite::Remove | LastWrite::Replace(_) => WRITE_OVERHEAD,
     };
     u32::try_from(bytes).unwrap_or(u32::MAX).min(MAX_WRITE_COST)
 }

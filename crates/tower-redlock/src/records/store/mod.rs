@@ -38,7 +38,8 @@ use crate::BoxError;
 /// the outcome.
 pub(crate) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
 
-/// The storage in which an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) keeps its records.
+/// The storage in which an [`IdempotencyLayer`](crate::IdempotencyLayer) and a [`Once`](crate::Once)
+/// keep their records.
 ///
 /// This crate has three stores: `SqlRecords` with the `sqlite` or `postgres` feature,
 /// [`RedisRecords`](super::RedisRecords), and [`MemoryRecords`](super::MemoryRecords) for tests.
@@ -126,7 +127,8 @@ pub trait RecordStore: Send + Sync + 'static {
     /// from the expiry. Under [`Unfinished::PassToHandler`](crate::idempotency::Unfinished::PassToHandler) with
     /// a `keep_for` above 30 days, the estimate delays the abort of a request by the part of
     /// `keep_for` that exceeds 30 days. With a `keep_for` of `Duration::MAX`, the request is never
-    /// aborted.
+    /// aborted. In such a store, [`Once::rerun_after`](crate::Once::rerun_after) works only with a
+    /// delay of zero.
     ///
     /// # Errors
     ///
@@ -282,7 +284,8 @@ pub struct Attempt {
     /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if
     /// the process or the store that wrote the attempt does not keep this time.
     /// [`Recovery::lock`](crate::idempotency::Recovery::lock) then fills this field with an upper bound: the
-    /// latest time at which the attempt can have begun.
+    /// latest time at which the attempt can have begun. After a run of [`Once`](crate::Once) has been
+    /// interrupted, this is the time at which that run ended.
     pub latest_at: Option<u64>,
     /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
     /// [clamp it](RecordStore#large-expiries).

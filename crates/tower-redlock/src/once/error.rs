@@ -1,0 +1,161 @@
+//! The errors of a call, and those of its work.
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::BoxError;
+use crate::records::RecordId;
+
+/// The error of the work that [`Once::run`](super::Once::run) runs.
+///
+/// The `?` operator converts any error, and any string, into a `Failure`. Such a failure means that
+/// the outcome is unknown: a timeout of a payment provider, for example, does not show whether the
+/// card was charged. If you know that nothing was done, return [`not_done`] instead.
+///
+/// `Failure` does not implement `std::error::Error`, because that would rule out this conversion.
+#[derive(Debug)]
+pub struct Failure {
+    pub(super) cause: BoxError,
+    pub(super) is_not_done: bool,
+}
+
+impl<E: Into<BoxError>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self { cause: error.into(), is_not_done: false }
+    }
+}
+
+/// Reports that this run has failed without doing anything that must not be repeated. The next call
+/// proceeds as if the run had never happened.
+///
+/// Use it for an error before the charge, such as a failed query. In a rerun, also use it if the
+/// lookup of the earlier charge fails, or finds a charge that is still pending. The outcome of the
+/// earlier run stays unknown then, so the caller gets [`ErrorKind::OutcomeUnknown`].
+///
+/// A declined card is not a failure. Return it as an `Ok` value, so that the card is not tried again.
+///
+/// ```
+/// # use std::time::Duration;
+/// use tower_redlock::once::{ErrorKind, Once, not_done};
+/// # use tower_redlock::{records::MemoryRecords, redlock_core::Redlock};
+/// # async fn load_amount(_: u64) -> std::io::Result<u64> { Err(std::io::Error::other("down")) }
+/// # async fn charge(_: &str, _: u64) -> std::io::Result<()> { Ok(()) }
+/// # #[tokio::main(flavor = "current_thread")] async fn main() {
+/// # let invoices = Once::new("invoices", Redlock::in_memory(), MemoryRecords::new(), Duration::MAX);
+///
+/// let charged = invoices.run(42, async |cx| {
+///     let cents = load_amount(42).await.map_err(not_done)?; // the database is down
+///     Ok(charge(cx.reference(), cents).await?)
+/// });
+/// assert_eq!(charged.await.unwrap_err().kind(), ErrorKind::NotDone);
+/// # }
+/// ```
+pub fn not_done(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Failure {
+    Failure { cause: error.into(), is_not_done: true }
+}
+
+/// Why a call has no value. The kind tells the consumer of a queue what to do with its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// Another call with this key was still running when the [`wait`](super::Once::wait) ended. Retry
+    /// after [`Error::retry_after`].
+    InProgress,
+    /// The lock servers or the store are unavailable, so this call did not run the work. Retry after
+    /// [`Error::retry_after`].
+    Unavailable,
+    /// The work has returned [`not_done`]. Retry after [`Error::retry_after`].
+    NotDone,
+    /// The process is shutting down, so this call did not run the work. Put the message back into the
+    /// queue, and stop fetching messages.
+    Stopping,
+    /// This run or an earlier one was interrupted, and may have done part of the work. Retry after
+    /// [`Error::retry_after`]. If that is `None`, no call runs the work until an operator has
+    /// [settled the record](super#unknown-outcomes), so move the message to a dead-letter queue.
+    OutcomeUnknown,
+    /// The work was done before, but the store has no [usable value](super#stored-values). Log the
+    /// error, and acknowledge the message.
+    AlreadyDone,
+    /// The name of the `Once` or the key is empty. A retry fails in the same way, so move the message
+    /// to a dead-letter queue.
+    Invalid,
+}
+
+/// The error of [`Once::run`](super::Once::run). Its [`kind`](Self::kind) says what to do next.
+///
+/// Its [`source`](StdError::source) is the error of the work, of the store or of the lock, if there
+/// is one.
+#[derive(Debug)]
+pub struct Error(pub(super) Box<Details>);
+
+#[derive(Debug)]
+pub(super) struct Details {
+    pub(super) kind: ErrorKind,
+    pub(super) name: Arc<str>,
+    pub(super) id: RecordId,
+    pub(super) retry_after: Option<Duration>,
+    pub(super) source: Option<BoxError>,
+}
+
+impl Error {
+    /// Returns the kind of this error.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// Returns the id of the call's record, which `redlock records show` and `settle` accept.
+    #[must_use]
+    pub fn record_id(&self) -> RecordId {
+        self.0.id
+    }
+
+    /// Returns how long to wait before the next call with this key. `None` means that waiting does not
+    /// help.
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.0.retry_after
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Details { kind, name, id, retry_after, .. } = &*self.0;
+        write!(f, "the call of {name:?} has no value: ")?;
+        match kind {
+            ErrorKind::InProgress => f.write_str("another call with its key is running")?,
+            ErrorKind::Unavailable => {
+                f.write_str("the lock servers or the store are unavailable")?
+            }
+            ErrorKind::NotDone => f.write_str("its work has failed without doing anything")?,
+            ErrorKind::Stopping => f.write_str("this process is shutting down")?,
+            ErrorKind::OutcomeUnknown => {
+                write!(f, "a run was interrupted, so the outcome of the record {id} is unknown")?;
+            }
+            ErrorKind::AlreadyDone => {
+                write!(f, "its work was done before, but the record {id} has no usable value")?;
+            }
+            ErrorKind::Invalid if name.is_empty() => {
+                f.write_str("the name is empty; pass `Once::new` a name for this kind of work")?;
+            }
+            ErrorKind::Invalid => {
+                f.write_str("its key is empty; pass a key that identifies the message or the job")?;
+            }
+        }
+        match retry_after {
+            Some(wait) => write!(f, "; retry after {wait:.0?}"),
+            None if *kind == ErrorKind::OutcomeUnknown => f.write_str(
+                "; find out whether the work was done, and store that with `redlock records settle`",
+            ),
+            None => Ok(()),
+        }
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&**self.0.source.as_ref()?)
+    }
+}

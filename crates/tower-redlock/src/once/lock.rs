@@ -1,0 +1,64 @@
+//! The lock of a call, under which its record is written.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use redlock_core::__private::RunningCall;
+use redlock_core::Guard;
+use tokio::time::timeout;
+use tracing::Instrument;
+
+use crate::BoxFuture;
+use crate::cause::Escaped;
+use crate::records::RecordId;
+use crate::records::writer::{WriteProblem, Writer};
+use crate::store_call::STORE_WAIT;
+
+/// The lock is released when the call and its late writes have ended.
+pub(super) struct CallLock {
+    pub(super) guard: Arc<Guard>,
+    /// Makes `finish_jobs` wait. It is dropped after `guard`, so a shutdown finds the lock released.
+    pub(super) call: RunningCall,
+}
+
+impl Writer for CallLock {
+    fn finish_in_task(&self, mut write: BoxFuture<()>, keeps_lock: Duration) {
+        let guard = Arc::clone(&self.guard);
+        let call = self.call.clone();
+        let finishing = async move {
+            let lost = Box::pin(timeout(keeps_lock, guard.lost()));
+            let has_ended = matches!(select(pin!(&mut write), lost).await, Either::Left(_));
+            drop(guard);
+            if !has_ended {
+                write.await;
+            }
+            drop(call);
+        };
+        tokio::spawn(finishing.in_current_span());
+    }
+
+    fn warn(id: &RecordId, problem: WriteProblem<'_>) {
+        match problem {
+            WriteProblem::Superseded => tracing::warn!(
+                %id,
+                "the value of a call was not stored, because the call has lost its lock, and \
+                 another call or an operator has changed its record: check whether the work was \
+                 done twice"
+            ),
+            WriteProblem::Failed(error) => tracing::warn!(
+                %id,
+                error = %Escaped(error),
+                "the store did not save the outcome of a call, so its run may count as \
+                 interrupted: fix the store, then check `redlock records list`"
+            ),
+            WriteProblem::Slow => tracing::warn!(
+                %id,
+                waited = ?STORE_WAIT,
+                "a call returns before the store has saved its outcome: check whether the store \
+                 is down or overloaded"
+            ),
+        }
+    }
+}
