@@ -29,6 +29,18 @@ pub(crate) fn is_error(headers: &HeaderMap) -> bool {
     headers.get(STATUS).is_some_and(|status| status != "0")
 }
 
+/// Returns whether the headers of a response have the status `CANCELLED` or `DEADLINE_EXCEEDED`.
+/// tonic answers its own timeout with the first of these.
+pub(crate) fn is_timeout(headers: &HeaderMap) -> bool {
+    headers.get(STATUS).is_some_and(|status| status == "1" || status == "4")
+}
+
+/// Returns whether the headers of a response have the status `ALREADY_EXISTS`, `RESOURCE_EXHAUSTED`
+/// or `ABORTED`, which correspond to HTTP's 409, 423 and 429.
+pub(crate) fn is_conflict_or_limit(headers: &HeaderMap) -> bool {
+    headers.get(STATUS).is_some_and(|status| matches!(status.as_bytes(), b"6" | b"8" | b"10"))
+}
+
 /// Returns whether a response with these headers has to end with trailers if it has a message.
 /// `request` is the [`content_type`] of its request. gRPC-Web has its status in the body instead.
 pub(crate) fn needs_trailers(request: Option<&HeaderValue>, response: &HeaderMap) -> bool {

@@ -15,13 +15,9 @@ use redlock_core::locks::{LeaseState, LostReason};
 use redlock_core::{Guards, Lease};
 use tokio::runtime::Handle;
 
-use super::request_state::RequestState;
+use super::request_state::{KEEPER, RequestState};
 use super::settings::{Hold, LockSettings};
 use crate::{Boundary, BoxFuture};
-
-/// What a keeper adds to `RequestState::owners`, where an owner adds 1. They share one counter, so that
-/// exactly one of them sees that it is the last.
-const KEEPER: u64 = 1 << 32;
 
 /// An owner of the locks of a scope. Dropping the last owner or keeper ends the scope and releases
 /// the locks in the background.
@@ -58,7 +54,7 @@ impl ScopeOwner {
 
     /// Returns whether the handler of an inner layer also owns these locks.
     pub(super) fn is_shared(&self) -> bool {
-        self.0.owners.load(Ordering::Acquire) % KEEPER > 1
+        self.0.is_shared()
     }
 
     /// Returns whether the body of the response is sent under these locks, because of [`Hold::Body`]

@@ -11,8 +11,8 @@
 //! - **The tracker of a response body** (`lock/detached.rs`) lets `serve` wait for that body. Each
 //!   response with `Hold::Body` starts one, and it ends with the body.
 //! - **The reader of a response** (`lock/run/stream.rs`) finishes a stream whose client has left.
-//!   It ends with the stream, with a lost lock of its layer or an outer one, or after 30 seconds.
-//!   `serve` waits for it.
+//!   It ends with the stream, with a lost lock of its layer or an outer one, or after 1 second.
+//!   The stream of a stored response gets 30 seconds. `serve` waits for it.
 //! - **The discard of a request body** (`lock/unread.rs`) reads the rest of an HTTP/1 upload, so
 //!   that its connection stays usable. The drop of an unread body starts it. It ends with the body,
 //!   after 1 second, or after 16 MiB of a body whose size is unknown.

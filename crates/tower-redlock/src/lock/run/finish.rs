@@ -88,6 +88,8 @@ impl<'s> Droppable<'s> {
         // An inner layer gives the handler no more time than an outer one has left.
         let left_at = request.left_at().unwrap_or_else(Instant::now);
         request.held().left_at = Some(left_at);
+        // This precedes the task, whose first poll may read the request body on another thread.
+        request.note_drop();
         let finishing: BoxFuture<()> = Box::pin(finish(Arc::clone(request), left_at, handling));
         self.span.in_scope(|| request.settings.state.detached.spawn(finishing));
     }
@@ -95,17 +97,9 @@ impl<'s> Droppable<'s> {
 
 /// Runs a moved handler until it returns, or has to be stopped.
 async fn finish(request: Arc<RequestState>, left_at: Instant, mut handling: BoxFuture<()>) {
-    // The handler may meet the cut before or after its request is dropped. Either way it runs to its
-    // next await, as it would without this layer, so that it can return its error.
-    let until_cut = poll_fn(|cx| {
-        if !request.is_body_cut() && handling.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(None);
-        }
-        if request.is_body_cut() { Poll::Ready(Some(Stop::CutBody)) } else { Poll::Pending }
-    });
     let stop = tokio::select! {
         biased;
-        stop = until_cut => stop,
+        stop = until_cut(&request, handling.as_mut()) => stop,
         () = end_of_time(&request, left_at) => Some(Stop::Abandoned),
     };
     if let Some(stop) = stop {
@@ -113,6 +107,22 @@ async fn finish(request: Arc<RequestState>, left_at: Instant, mut handling: BoxF
         request.held().stop = Some(stop);
     }
     drop(handling);
+}
+
+/// Polls work whose client has disconnected, and returns a reason to stop it if its request body
+/// fails. That may happen before or after the disconnect. Either way the work runs to its next await,
+/// as it would without this layer, so that it can return its error.
+pub(super) async fn until_cut(
+    request: &RequestState,
+    mut work: Pin<&mut (dyn Future<Output = ()> + Send + '_)>,
+) -> Option<Stop> {
+    poll_fn(|cx| {
+        if !request.is_body_cut() && work.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+        if request.is_body_cut() { Poll::Ready(Some(Stop::CutBody)) } else { Poll::Pending }
+    })
+    .await
 }
 
 /// Resolves when the time of an abandoned handler is over. It begins again whenever an older one

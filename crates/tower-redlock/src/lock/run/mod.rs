@@ -10,10 +10,12 @@
 //! | [`watch`] | polls the handler until it returns, loses a lock or reaches a limit |
 //! | [`finish`] | lets a handler outlive its client, and ends its time |
 //! | [`stream`] | follows a response stream that is dropped before its end |
+//! | [`inner_timeout`] | keeps the keys of a handler that a timeout inside of the layer has cancelled |
 //! | [`stop`] | keeps the keys of work that was stopped halfway, and reports it |
 
 mod fate;
 mod finish;
+mod inner_timeout;
 mod shed;
 mod stop;
 mod stream;
@@ -22,7 +24,8 @@ mod wait;
 mod watch;
 
 pub(super) use self::finish::{FinishOnDrop, LimitAfterDisconnect};
-pub(super) use self::shed::{Client, take_turn};
+pub(super) use self::inner_timeout::{keep_keys_after_error, keep_keys_after_response};
+pub(super) use self::shed::{Client, pass_trial_on, take_turn};
 pub(super) use self::stop::{Running, stop_work, warn_of_abandoned};
 pub(super) use self::stream::DroppedStream;
 pub(crate) use self::stream::ReadOn;

@@ -1,7 +1,9 @@
 //! The bodies of requests and responses.
 
+mod chat_streams;
 mod cut_bodies;
 mod dropped_streams;
+mod early_responses;
 mod fenced;
 mod request_bodies;
 mod response_bodies;

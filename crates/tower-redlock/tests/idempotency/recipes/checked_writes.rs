@@ -238,7 +238,7 @@ async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
             }
             let first = time::timeout(HANG, first).await.expect("the handler is stopped");
             assert_eq!(first.ok().map(|response| response.unwrap().status().as_u16()), status);
-            if status == Some(500) {
+            if status.is_some() {
                 // The commit outlasts the TTL for which a stopped handler keeps its key.
                 time::pause();
                 time::sleep(LONG_TTL + LIMIT).await;

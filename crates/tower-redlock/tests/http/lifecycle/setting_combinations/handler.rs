@@ -1,12 +1,15 @@
 //! The handler of all cases, which writes down what happens to it.
 
+use std::convert::Infallible;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
+use axum::body::Body;
 use axum::extract::{FromRequestParts, Request};
 use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use parking_lot::Mutex;
 use redlock_core::testing::SimulatedServer;
@@ -159,6 +162,12 @@ pub(super) async fn handle(request: Request) -> Result<Response, &'static str> {
         End::Fails => Err("on purpose"),
         // Unlike `panic!`, this prints nothing.
         End::Panics => resume_unwind(Box::new("on purpose")),
+        End::TimesOut => Ok(StatusCode::GATEWAY_TIMEOUT.into_response()),
+        End::Streams => {
+            let end = stream::once(sleep(Duration::from_millis(5))).filter_map(async |()| None);
+            let frames = stream::iter(["done"]).chain(end).map(Ok::<_, Infallible>);
+            Ok(Body::from_stream(frames).into_response())
+        }
         End::Returns | End::Hangs | End::LosesItsLock => Ok("done".into_response()),
     }
 }

@@ -7,6 +7,9 @@ pub(super) struct Case {
     pub(super) moment: Moment,
     pub(super) handler: Handler,
     pub(super) outer: Outer,
+    pub(super) timeout: Timeout,
+    /// Whether the request has a `Content-Length`.
+    pub(super) has_length: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +29,24 @@ pub(super) enum Leave {
     QuietReset,
     /// The server drops the request at a deadline, as for `grpc-timeout`. The client then resets.
     Deadline,
+    /// Like `Deadline`, but the client then ends its HTTP/2 stream cleanly, as tonic and curl do.
+    EndAfterDeadline,
+}
+
+impl Leave {
+    pub(super) fn has_deadline(self) -> bool {
+        matches!(self, Self::Deadline | Self::EndAfterDeadline)
+    }
+}
+
+/// The place of the middleware that drops the request at its deadline, and answers with a 504.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Timeout {
+    Outside,
+    /// Around the innermost layer of the stack, and inside of all others.
+    Between,
+    /// Around the handler.
+    Inside,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,15 +111,26 @@ impl Stack {
 impl Case {
     pub(super) fn all() -> Vec<Self> {
         use Handler::{NeverReads, ReadsInLoop, ReadsWhole, Streams, WritesTwice};
+        use Leave::{Close, Deadline, EndAfterDeadline, QuietReset, Reset};
         use Moment::{AfterBody, BeforeBody, DuringResponse, WithinBody};
 
         let mut cases = Vec::new();
         for protocol in [Protocol::Http1, Protocol::Http2, Protocol::Grpc] {
-            for leave in [Leave::Close, Leave::Reset, Leave::QuietReset, Leave::Deadline] {
+            for leave in [Close, Reset, QuietReset, Deadline, EndAfterDeadline] {
                 for moment in [BeforeBody, WithinBody, AfterBody, DuringResponse] {
                     for handler in [ReadsWhole, ReadsInLoop, NeverReads, WritesTwice, Streams] {
                         for outer in [Outer::Nothing, Outer::BodyLimit, Outer::Transaction] {
-                            cases.push(Self { protocol, leave, moment, handler, outer });
+                            let (timeout, has_length) = (Timeout::Outside, false);
+                            let case = Self {
+                                protocol,
+                                leave,
+                                moment,
+                                handler,
+                                outer,
+                                timeout,
+                                has_length,
+                            };
+                            cases.extend(case.and_variants());
                         }
                     }
                 }
@@ -108,13 +140,33 @@ impl Case {
         cases
     }
 
+    /// Each variant changes one thing, because all combinations would take too long.
+    fn and_variants(self) -> Vec<Self> {
+        let mut cases = vec![self];
+        if self.outer != Outer::Nothing {
+            return cases;
+        }
+        if self.protocol != Protocol::Grpc {
+            cases.push(Self { has_length: true, ..self });
+        }
+        if self.leave.has_deadline() {
+            cases.push(Self { timeout: Timeout::Between, ..self });
+            cases.push(Self { timeout: Timeout::Inside, ..self });
+        }
+        cases
+    }
+
     fn is_possible(self) -> bool {
-        if self.protocol == Protocol::Http1 && self.leave == Leave::QuietReset {
+        let needs_http2 = matches!(self.leave, Leave::QuietReset | Leave::EndAfterDeadline);
+        if self.protocol == Protocol::Http1 && needs_http2 {
+            return false;
+        }
+        if self.leave == Leave::EndAfterDeadline && self.sends_whole_body() {
             return false;
         }
         if self.moment == Moment::DuringResponse {
             // A server's deadline ends with the head of the response.
-            return self.handler == Handler::Streams && self.leave != Leave::Deadline;
+            return self.handler == Handler::Streams && !self.leave.has_deadline();
         }
         true
     }

@@ -36,6 +36,10 @@ impl Client {
         if has_key {
             headers.push(("idempotency-key", "1"));
         }
+        let length = PARTS.concat().len().to_string();
+        if case.has_length {
+            headers.push(("content-length", &length));
+        }
         match case.protocol {
             Protocol::Http1 => send_http1(socket, case, &headers).await,
             Protocol::Http2 | Protocol::Grpc => send_http2(socket, case, &headers).await,
@@ -62,21 +66,30 @@ impl Client {
             (Self::Http1(socket), _) => socket.take().unwrap().set_zero_linger().unwrap(),
             (Self::Http2(client), Leave::Close) => client.connection.abort(),
             (Self::Http2(client), Leave::QuietReset) => client.request.send_reset(Reason::NO_ERROR),
+            (Self::Http2(client), Leave::EndAfterDeadline) => {
+                // This fails if the server has dropped the body, and has reset the stream.
+                let _sent_or_reset = client.request.send_data(Bytes::new(), true);
+            }
             (Self::Http2(client), _) => client.request.send_reset(Reason::CANCEL),
         }
     }
 }
 
 async fn send_http1(mut socket: TcpStream, case: Case, headers: &[(&str, &str)]) -> Client {
-    let mut request = "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n".to_owned();
+    let mut request = "POST / HTTP/1.1\r\nhost: a\r\n".to_owned();
+    let is_chunked = !case.has_length;
+    if is_chunked {
+        request += "transfer-encoding: chunked\r\n";
+    }
     for (name, value) in headers {
         request += &format!("{name}: {value}\r\n");
     }
     request += "\r\n";
     for part in &PARTS[..case.sent_parts()] {
-        request += &format!("{:x}\r\n{part}\r\n", part.len());
+        let chunk = format!("{:x}\r\n{part}\r\n", part.len());
+        request += if is_chunked { &chunk } else { *part };
     }
-    if case.sends_whole_body() {
+    if is_chunked && case.sends_whole_body() {
         request += "0\r\n\r\n";
     }
     socket.write_all(request.as_bytes()).await.unwrap();

@@ -6,8 +6,8 @@ mod service;
 
 use axum::Router;
 use axum::serve::ListenerExt;
-use redlock_core::Redlock;
-use redlock_tests::HANG;
+use redlock_core::{Config, Redlock};
+use redlock_tests::{HANG, LONG_TTL};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -15,7 +15,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-use self::case::{Case, Handler, Leave, Moment, Protocol, STACKS, Stack};
+use self::case::{Case, Handler, Moment, Protocol, STACKS, Stack, Timeout};
 use self::client::Client;
 use self::service::{Outcome, Run};
 
@@ -32,7 +32,15 @@ fn reason_to_store_half(case: Case, stack: Stack) -> Option<&'static str> {
 
 /// Returns why a handler may stay unfinished although it has its whole request and a lock.
 fn reason_not_to_finish(case: Case, stack: Stack) -> Option<&'static str> {
-    if case.handler == Handler::Streams && stack != Stack::IdempotencyWithKey {
+    if case.timeout == Timeout::Inside {
+        return Some("a timeout inside of the layers cancels the handler");
+    }
+    let is_known_to_be_whole = case.has_length || stack == Stack::IdempotencyWithKey;
+    if case.handler == Handler::WritesTwice && !is_known_to_be_whole {
+        return Some("the end of a body that is read after the disconnect proves nothing");
+    }
+    let is_recorded = stack == Stack::IdempotencyWithKey && case.timeout == Timeout::Outside;
+    if case.handler == Handler::Streams && !is_recorded {
         return Some("a stream stops with its client, unless a record says that its work is done");
     }
     None
@@ -53,6 +61,10 @@ fn broken_rule(
     if must_finish && !layered.has_finished && reason_not_to_finish(case, stack).is_none() {
         return Some("a handler with a lock is stopped");
     }
+    let is_cancelled = case.timeout == Timeout::Inside && layered.has_begun;
+    if is_cancelled && stack.has_lock() && !layered.keeps_key {
+        return Some("a handler that a timeout has cancelled does not keep its key");
+    }
     None
 }
 
@@ -64,8 +76,7 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
     let server = serve(listener, service::app(&run, stack, redlock), case.protocol);
 
     let mut client = Client::send(address, case, stack == Stack::IdempotencyWithKey).await;
-    let waits_for_body = stack == Stack::IdempotencyWithKey && !case.sends_whole_body();
-    if waits_for_body {
+    if waits_for_body(case, stack) {
         run.arrived.cancelled().await;
     } else {
         run.begun.cancelled().await;
@@ -74,7 +85,7 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
         client.await_response().await;
     }
 
-    if case.leave == Leave::Deadline {
+    if case.leave.has_deadline() {
         run.deadline.cancel();
         run.ended.cancelled().await;
     }
@@ -83,9 +94,14 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
         run.ended.cancelled().await;
     }
 
-    let outcome = run.finish().await;
+    let outcome = run.finish(redlock).await;
     server.abort();
     outcome
+}
+
+/// An `IdempotencyLayer` calls nothing inside of it before it has the whole body.
+fn waits_for_body(case: Case, stack: Stack) -> bool {
+    stack == Stack::IdempotencyWithKey && !case.sends_whole_body()
 }
 
 fn serve(listener: TcpListener, app: Router, protocol: Protocol) -> JoinHandle<()> {
@@ -106,7 +122,7 @@ fn is_noticed_at_once(case: Case) -> bool {
 
 #[tokio::test]
 async fn a_client_that_leaves_makes_no_service_worse_behind_a_layer() {
-    let redlock = Redlock::in_memory();
+    let redlock = Redlock::new(Config::memory().max_ttl(LONG_TTL).ttl(LONG_TTL).build().unwrap());
     let run = async |case, stack| {
         let outcome = timeout(HANG, outcome(case, stack, &redlock)).await;
         outcome.unwrap_or_else(|_| panic!("{stack:?} hangs: {case:?}"))
@@ -119,6 +135,10 @@ async fn a_client_that_leaves_makes_no_service_worse_behind_a_layer() {
         stopped_without_layer += usize::from(case.sends_whole_body() && !bare.has_finished);
 
         for stack in STACKS {
+            if waits_for_body(case, stack) && case.timeout != Timeout::Outside {
+                // The request never reaches that timeout.
+                continue;
+            }
             let layered = run(case, stack).await;
             if let Some(rule) = broken_rule(case, stack, &bare, &layered) {
                 faults.push(format!("{rule}: {stack:?}, {case:?}"));

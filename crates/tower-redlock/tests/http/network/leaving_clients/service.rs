@@ -30,13 +30,15 @@ use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
-use super::case::{Case, Handler, Moment, Outer, PARTS, Protocol, Stack};
+use super::case::{Case, Handler, Moment, Outer, PARTS, Protocol, Stack, Timeout};
 
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) has_begun: bool,
     pub(super) has_finished: bool,
     pub(super) has_stored_half: bool,
+    /// Whether the innermost lock is still held when nothing of the request is left.
+    pub(super) keeps_key: bool,
 }
 
 /// One request on its way through the service. Each token is an event.
@@ -74,7 +76,7 @@ impl Run {
     }
 
     /// Lets the database answer, and waits until nothing of the request is left.
-    pub(super) async fn finish(&self) -> Outcome {
+    pub(super) async fn finish(&self, redlock: &Redlock) -> Outcome {
         self.database_answers.cancel();
         self.alive.close();
         self.alive.wait().await;
@@ -82,7 +84,12 @@ impl Run {
             has_begun: self.begun.is_cancelled(),
             has_finished: self.finished.is_cancelled(),
             has_stored_half: self.stored.lock().iter().any(|body| *body != PARTS.concat()),
+            keeps_key: redlock.inspect(self.key("a")).await.unwrap().held,
         }
+    }
+
+    fn key(&self, name: &str) -> Key {
+        Key::hashed(format!("{name}:{}", self.id))
     }
 
     async fn statement(&self) {
@@ -108,13 +115,17 @@ struct Context {
 
 impl LockResource for Context {
     fn lock_key(&self) -> Key {
-        Key::hashed(format!("argument:{}", self.run.id))
+        self.run.key("a")
     }
 }
 
 pub(super) fn app(run: &Arc<Run>, stack: Stack, redlock: &Redlock) -> Router {
     let id = run.id;
-    let lock = |name| RedlockLayer::new(redlock.clone(), move |_: &Parts| format!("{name}:{id}"));
+    let lock = |name| {
+        let key = run.key(name);
+        RedlockLayer::new(redlock.clone(), move |_: &Parts| key.clone())
+    };
+    let timeout = |place| from_fn_with_state((Arc::clone(run), place), time_out);
     let once = || {
         let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
         // With this limit, the layer does not hold a stream back until its end.
@@ -123,35 +134,50 @@ pub(super) fn app(run: &Arc<Run>, stack: Stack, redlock: &Redlock) -> Router {
     let with_argument = async |context: Locked<Extension<Context>>, body: Body| {
         handle(Extension(context.0.clone()), body).await
     };
+    let route = if stack == Stack::Locked { post(with_argument) } else { post(handle) };
+    let route = route.route_layer(timeout(Timeout::Inside));
     let route = match stack {
-        Stack::Bare => post(handle),
-        Stack::Lock => post(handle).route_layer(lock("a")),
-        Stack::Locked => post(with_argument).route_layer(RedlockLayer::scope_only(redlock.clone())),
-        Stack::NestedLocks => post(handle).route_layer(lock("a")).route_layer(lock("b")),
-        Stack::IdempotencyWithKey | Stack::IdempotencyWithoutKey => {
-            post(handle).route_layer(lock("a")).route_layer(once())
-        }
-        Stack::FinishWithin => post(handle).route_layer(lock("a").finish_within(HANG).unwrap()),
-        Stack::Fence => {
-            post(handle).route_layer(FenceLayer::new(MemoryFences::new(), |_: &Parts| "a"))
-        }
+        Stack::Bare => route,
+        Stack::Lock | Stack::NestedLocks => route.route_layer(lock("a")),
+        Stack::IdempotencyWithKey | Stack::IdempotencyWithoutKey => route.route_layer(lock("a")),
+        Stack::Locked => route.route_layer(RedlockLayer::scope_only(redlock.clone())),
+        Stack::FinishWithin => route.route_layer(lock("a").finish_within(HANG).unwrap()),
+        Stack::Fence => route.route_layer(FenceLayer::new(MemoryFences::new(), |_: &Parts| "a")),
+    };
+    let route = route.route_layer(timeout(Timeout::Between));
+    let route = match stack {
+        Stack::NestedLocks => route.route_layer(lock("b")),
+        Stack::IdempotencyWithKey | Stack::IdempotencyWithoutKey => route.route_layer(once()),
+        _ => route,
     };
     let route = match run.case.outer {
         Outer::Nothing => route,
         Outer::BodyLimit => route.route_layer(RequestBodyLimitLayer::new(1024)),
         Outer::Transaction => route.route_layer(from_fn(commit)),
     };
+    let route = route.route_layer(timeout(Timeout::Outside));
     Router::new().route("/", route).layer(from_fn_with_state(Arc::clone(run), observe))
 }
 
-/// Reports the beginning and the end of the request, and drops it at its deadline.
+/// Drops the request at its deadline, if the case has its timeout in this place.
+async fn time_out(
+    State((run, place)): State<(Arc<Run>, Timeout)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if place != run.case.timeout {
+        return next.run(request).await;
+    }
+    let response = run.deadline.run_until_cancelled(next.run(request)).await;
+    response.unwrap_or_else(|| StatusCode::GATEWAY_TIMEOUT.into_response())
+}
+
+/// Reports the beginning and the end of the request.
 async fn observe(State(run): State<Arc<Run>>, mut request: Request, next: Next) -> Response {
     let end = run.ended.clone().drop_guard();
     request.extensions_mut().insert(Context { run: Arc::clone(&run), _alive: run.alive.token() });
     run.arrived.cancel();
-    let Some(response) = run.deadline.run_until_cancelled(next.run(request)).await else {
-        return StatusCode::GATEWAY_TIMEOUT.into_response();
-    };
+    let response = next.run(request).await;
     let with_end = move |frame| {
         let _dropped_with_the_body = &end;
         frame
