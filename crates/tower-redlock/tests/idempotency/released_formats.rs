@@ -3,6 +3,9 @@
 //! Each request of the samples is `POST /pay` with the body `amount=5`, from the member `ann`
 //! unless it is that of a guest.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use axum::Router;
 use axum::body::to_bytes;
 use axum::routing::post;
@@ -13,6 +16,7 @@ use redlock_tests::{Optional, RedisServer, needs};
 use tower_redlock::idempotency::{
     IdempotencyLayer, PendingRecord, Persistence, RecordStore, RedisRecords, SqlRecords, Unfinished,
 };
+use tower_redlock::once::{ErrorKind, Once};
 
 use crate::support::text;
 use crate::{is_replayed, send};
@@ -246,6 +250,34 @@ async fn check_0_4_0<T: RecordStore + Clone>(store: T) {
     assert_eq!(pay(&adding, continued, &[BOB, ("cookie", "sid=bob")]).await, Refused(422));
 }
 
+/// Version 0.5.0 added the records of `Once`, and labels.
+async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
+    let layer = named(&store);
+    let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
+    let invoices = Once::new("invoices", redlock, store.clone(), Duration::MAX);
+    let call =
+        async |key| invoices.run::<(String, String), _>(key, async |_| panic!("a run")).await;
+
+    let unfinished = store.unfinished(9).await.unwrap();
+    let labels: BTreeSet<_> =
+        unfinished.iter().map(|(_, attempt)| attempt.label.as_str()).collect();
+    let expected = ["POST /pay caller=ann path=/pay", r"invoices crashed\nü", "invoices failed"];
+    assert_eq!(labels, expected.into());
+    assert_eq!(attempts(&layer).await.len(), 1, "a recovery skips the calls");
+    assert_eq!(pay(&layer, "labelled", &[ANN]).await, Refused(409));
+
+    let (text, reference) = call("paid").await.unwrap();
+    assert_eq!([text, reference], ["grüße", "a375cbe2cddd5bfe6c8024722e32a7cc"]);
+    assert_eq!(call("large").await.unwrap_err().kind(), ErrorKind::AlreadyDone);
+    for key in ["failed", "crashed\nü"] {
+        assert_eq!(call(key).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    }
+    let rerunning = invoices.clone().rerun_after(Duration::ZERO);
+    for key in ["failed", "crashed\nü"] {
+        assert!(rerunning.run(key, async |cx| Ok(cx.is_rerun())).await.unwrap());
+    }
+}
+
 async fn in_redis(version: &str) -> (RedisServer, RedisRecords) {
     let snapshot = format!("{DATA}/released-{version}/records.rdb");
     let server = RedisServer::options().data(snapshot).start().await;
@@ -338,4 +370,17 @@ async fn the_salted_fingerprints_of_0_4_0_open_in_redis() {
 async fn the_salted_fingerprints_of_0_4_0_open_in_sqlite() {
     let (_folder, records) = in_sqlite("0.4.0").await;
     check_0_4_0(records).await;
+}
+
+#[tokio::test]
+async fn the_calls_and_labels_of_0_5_0_open_in_redis() {
+    needs(Optional::Redis7);
+    let (_server, records) = in_redis("0.5.0").await;
+    check_0_5_0(records).await;
+}
+
+#[tokio::test]
+async fn the_calls_and_labels_of_0_5_0_open_in_sqlite() {
+    let (_folder, records) = in_sqlite("0.5.0").await;
+    check_0_5_0(records).await;
 }
