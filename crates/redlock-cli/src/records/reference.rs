@@ -5,7 +5,9 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use tower_redlock::idempotency::RecordId;
+use clap::Args;
+use tower_redlock::__private::id_of_call;
+use tower_redlock::records::RecordId;
 
 use super::store::Store;
 use crate::failure::Failure;
@@ -15,15 +17,33 @@ const DIGITS: usize = 32;
 /// The end of the answer for a name that is invalid or finds no request. An operator often has only
 /// the key of a client. Many such keys have 32 or 64 digits too, so the operator can take that
 /// answer for the state of the client's request.
-pub(super) const NOT_A_KEY: &str = "A client's idempotency key is neither an id nor a reference: \
+const NOT_A_KEY: &str = "A client's idempotency key is neither an id nor a reference: \
                                     find its id by the field `key_hash` in the service's log, \
                                     which needs `IdempotencyLayer::log_requests`";
 
-/// The id or the reference by which an operator names a request.
+/// The option that names a call of `Once`.
+#[derive(Debug, Args)]
+pub(super) struct OnceCall {
+    /// A call of `Once`, instead of an id: the name of the `Once`, and the key of the call
+    #[arg(long, num_args = 2, value_names = ["NAME", "KEY"], allow_hyphen_values = true)]
+    #[arg(action = clap::ArgAction::Set)]
+    once: Vec<String>,
+}
+
+impl OnceCall {
+    pub(super) fn name(&self) -> Option<Name> {
+        let [name, key] = &*self.once else { return None };
+        Some(Name::Call(id_of_call(name, key)))
+    }
+}
+
+/// The way in which an operator names a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Name {
     Id(RecordId),
     Reference(u128),
+    /// The id that the name and the key of a call of `Once` give.
+    Call(RecordId),
 }
 
 impl Name {
@@ -40,12 +60,22 @@ impl Name {
         }
         Err(format!("expected an id of 64 hexadecimal digits, or a reference of 32. {NOT_A_KEY}"))
     }
+
+    /// Returns the advice for a name that finds no record.
+    pub(super) fn advice(self) -> &'static str {
+        match self {
+            Self::Id(_) | Self::Reference(_) => NOT_A_KEY,
+            Self::Call(_) => {
+                "Spell the name and the key exactly as the program passes them to `Once`"
+            }
+        }
+    }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Id(id) => id.fmt(f),
+            Self::Id(id) | Self::Call(id) => id.fmt(f),
             Self::Reference(reference) => write!(f, "{reference:032x}"),
         }
     }
@@ -115,7 +145,7 @@ impl Resolver {
 
     pub(super) fn resolve(&self, name: Name) -> Named {
         let ids = match name {
-            Name::Id(id) => vec![id],
+            Name::Id(id) | Name::Call(id) => vec![id],
             Name::Reference(reference) => self.0.get(&reference).cloned().unwrap_or_default(),
         };
         Named { name, ids }

@@ -5,7 +5,6 @@
 
 use super::fingerprint::{Fingerprint, hash};
 use super::id::RecordId;
-use super::store::Attempt;
 
 /// The fingerprint of a run that is in progress, or whose process has crashed. The `latest_at` of its
 /// attempt is the start of the run.
@@ -22,8 +21,9 @@ pub fn id_of_call(name: &str, key: &str) -> RecordId {
     RecordId::from_bytes(hash([b"once", name.as_bytes(), key.as_bytes()]))
 }
 
-/// Returns whether an attempt belongs to a call of `Once`, and not to an HTTP request.
+/// Returns whether the entry with this fingerprint belongs to a call of `Once`, and not to an HTTP
+/// request.
 #[must_use]
-pub fn is_call(attempt: &Attempt) -> bool {
-    [RUNNING, ENDED].contains(&attempt.fingerprint)
+pub fn is_call(fingerprint: Fingerprint) -> bool {
+    [RUNNING, ENDED].contains(&fingerprint)
 }

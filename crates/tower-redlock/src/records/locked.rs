@@ -109,7 +109,9 @@ impl LockedRecord {
         self.id
     }
 
-    pub(crate) fn attempt(&self) -> Attempt {
+    /// Returns the attempt, as it was read under the lock.
+    #[must_use]
+    pub fn attempt(&self) -> Attempt {
         self.attempt
     }
 
