@@ -35,6 +35,8 @@ use super::Kind;
 ///
 /// `tower-redlock`: `--client http --seconds 600`. A run of less than five minutes does not check
 /// that the recovery ends each request. With `--lock off` it has to find double charges.
+///
+/// `Once`: `--client worker --seconds 300`. With `--lookup off` it has to find double charges.
 #[derive(Clone, Debug, Parser, Serialize, Deserialize)]
 #[command(name = "faults")]
 pub struct Options {
@@ -67,7 +69,7 @@ pub struct Options {
     pub clients: usize,
     /// The number of concurrent tasks of each process. Each task has one request at a time.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
-    #[arg(default_value_ifs = [("client", "http", "32"), ("growth", "true", "8")])]
+    #[arg(default_value_ifs = [("client", "http", "32"), ("client", "worker", "4"), ("growth", "true", "8")])]
     pub tasks: u64,
     /// The number of keys.
     #[arg(long, default_value_t = 3)]
@@ -173,6 +175,9 @@ pub struct Options {
     /// Whether the web services lock.
     #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
     pub lock: Switch,
+    /// Whether the rerun of a queue worker looks up the charge of the interrupted run.
+    #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
+    pub lookup: Switch,
     /// Holders of permits or several keys, readers, writers and leaders release a lock as soon as
     /// they have it.
     #[arg(long, help_heading = "Mistakes that the checks have to find")]
@@ -204,6 +209,10 @@ pub enum Client {
     /// a failing argument of the handler, and clients that give up. No card may be charged twice,
     /// and each final answer has to say whether the card was charged.
     Http,
+    /// A queue worker that charges invoices through `Once`. Each invoice is sent twice, and messages
+    /// are redelivered. Runs fail, hang, panic and are dropped. No invoice may be charged twice, and
+    /// no message may be acknowledged without its charge.
+    Worker,
 }
 
 /// On or off.

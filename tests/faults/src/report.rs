@@ -71,7 +71,7 @@ pub struct Report {
     pub tokens: TokenVerdict,
     /// Tokens that report the clock as their basis although no loss explains it.
     pub unexplained: Vec<Acquisition>,
-    /// The charges of the web services.
+    /// The charges of the web services, or of the queue workers.
     pub charges: Option<Charges>,
     /// The attempts of clients, by outcome.
     pub tally: Tally,

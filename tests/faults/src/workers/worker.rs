@@ -1,0 +1,130 @@
+//! The worker under test. Its runs fail, hang, panic and are dropped, before and after the charge.
+
+use std::collections::HashSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redlock_core::Redlock;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tower_redlock::once::{Context, ErrorKind, Failure, Once, not_done};
+use tower_redlock::records::{Persistence, RedisRecords};
+
+use super::backend::{Backend, LAG, invoice_of};
+use crate::Switch;
+use crate::processes::{Job, READY};
+use crate::report::Tally;
+
+/// The duration of a step of the work, such as a query.
+const STEP: Duration = Duration::from_millis(5);
+
+struct Worker {
+    invoices: Once<RedisRecords>,
+    backend: Backend,
+    looks_up: bool,
+    ttl: Duration,
+    tally: Mutex<Tally>,
+    /// The lock keys of runs that have not returned. A cancelled run keeps its key for one TTL.
+    unreturned: Mutex<HashSet<String>>,
+}
+
+/// Consumes messages until `stop` is set. Returns the outcomes of the calls, and the keys that
+/// cancelled runs may still keep.
+pub(crate) async fn work(
+    redlock: &Redlock,
+    job: &Job,
+    mut stop: watch::Receiver<bool>,
+) -> (Tally, Vec<String>) {
+    // Runs panic on purpose.
+    std::panic::set_hook(Box::new(|_| ()));
+    let ttl = job.options.ttl;
+    let backend = Backend::connect(&job.folder).await;
+    let records = RedisRecords::connect(&backend.url, Persistence::NotRequired).await;
+    let records = records.expect("the store answers");
+    let invoices = Once::new("invoices", redlock.clone(), records, Duration::from_hours(24));
+    let worker = Arc::new(Worker {
+        invoices: invoices.rerun_after(LAG).timeout(3 * ttl).wait(2 * ttl),
+        backend,
+        looks_up: job.options.lookup == Switch::On,
+        ttl,
+        tally: Mutex::default(),
+        unreturned: Mutex::default(),
+    });
+    println!("{READY}");
+    let consumers = (0..job.options.tasks).map(|_| Arc::clone(&worker).consume(stop.clone()));
+    let consumers: JoinSet<()> = consumers.collect();
+    let _stopped = stop.wait_for(|stop| *stop).await.map(drop);
+    redlock.finish_jobs().await;
+    consumers.join_all().await;
+    let kept = worker.unreturned.lock().drain().collect();
+    (worker.tally.lock().clone(), kept)
+}
+
+impl Worker {
+    async fn consume(self: Arc<Self>, stop: watch::Receiver<bool>) {
+        while !*stop.borrow() {
+            let Some(message) = self.backend.fetch().await.expect("the queue answers") else {
+                sleep(4 * STEP).await;
+                continue;
+            };
+            let handled = tokio::spawn(Arc::clone(&self).handle(message)).await;
+            self.tally.lock().count(&handled.unwrap_or_else(|_| "panicked".into()));
+        }
+    }
+
+    /// Returns the outcome for the tally. The queue delivers each message again that is not
+    /// acknowledged here.
+    async fn handle(self: Arc<Self>, message: String) -> String {
+        let invoice = invoice_of(&message);
+        let is_impatient = fastrand::u8(..100) < 5;
+        let patience =
+            if is_impatient { STEP.mul_f64(4.0 * fastrand::f64()) } else { Duration::MAX };
+        let call = self.invoices.run(invoice, async |cx| {
+            let key = String::from_utf8_lossy(cx.lease().key().as_bytes()).into_owned();
+            let is_first = self.unreturned.lock().insert(key.clone());
+            let result = self.charge(invoice, &cx).await;
+            if is_first {
+                self.unreturned.lock().remove(&key);
+            }
+            result
+        });
+        let receipt = match timeout(patience, call).await {
+            Err(_) => return "dropped".into(),
+            Ok(Ok(receipt)) => receipt,
+            // No charge has the receipt 0, so the check reports such a message.
+            Ok(Err(error)) if error.kind() == ErrorKind::AlreadyDone => 0,
+            Ok(Err(error)) => return format!("{:?}", error.kind()),
+        };
+        self.backend.acknowledge(&message, receipt).await.expect("the queue answers");
+        "acknowledged".into()
+    }
+
+    async fn charge(&self, invoice: &str, cx: &Context) -> Result<u64, Failure> {
+        let dice = fastrand::u8(..100);
+        if dice < 3 {
+            return Err(not_done("the first step has failed"));
+        }
+        if cx.is_rerun() && self.looks_up {
+            self.tally.lock().count("lookups");
+            if let Some(receipt) = self.backend.search(cx.reference()).await.map_err(not_done)? {
+                return Ok(receipt);
+            }
+        }
+        match dice {
+            3..6 => return Err("the provider was not reached".into()),
+            6..8 => sleep(2 * self.ttl).await,
+            _ => sleep(STEP).await,
+        }
+        let receipt = self.backend.charge(invoice, cx.reference()).await?;
+        match dice {
+            7..11 => return Err("the answer of the provider was lost".into()),
+            11 => pending().await,
+            12 => panic!("a run that panics after it has charged"),
+            _ => sleep(STEP).await,
+        }
+        Ok(receipt.ok_or("the provider has refused a late charge")?)
+    }
+}
