@@ -5,8 +5,10 @@ use axum::body::Body;
 use axum::routing::post;
 use http::Request;
 use redlock_core::Redlock;
+use redlock_tests::{Log, own_process};
 use tower::{Layer, ServiceExt};
 use tower_redlock::{RedlockLayer, key};
+use tracing::Level;
 
 use crate::support::{problem, send};
 
@@ -79,4 +81,39 @@ async fn a_layer_that_does_not_fit_its_route_is_500_and_an_unknown_path_is_404()
     assert_eq!(problem["status"], 500);
     assert!(problem["detail"].as_str().unwrap().contains("`route_layer`"), "{problem}");
     assert!(problem["detail"].as_str().unwrap().contains("axum 0.8"), "{problem}");
+}
+
+#[tokio::test]
+async fn a_fallback_that_the_layer_replaces_is_logged_once_with_the_fix() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let shows = || routes(&["/shows/{id}"]);
+    let pages = || Router::new().fallback(async || "a page");
+
+    for (earlier, router) in
+        [shows().merge(pages()), shows().nest_service("/pages", pages())].into_iter().enumerate()
+    {
+        let app = router.layer(per_show(&Redlock::in_memory()));
+
+        assert_eq!(status(&app, "/shows/1").await, 200);
+        assert_eq!(status(&app, "/shows/one").await, 400);
+        assert_eq!(log.lines("`route_layer`").len(), earlier, "{}", log.text());
+
+        for path in ["/pages/secret-1", "/pages/secret-2"] {
+            assert_eq!(status(&app, path).await, 404);
+        }
+        assert_eq!(log.lines("`route_layer`").len(), earlier + 1, "{}", log.text());
+    }
+    assert!(!log.text().contains("secret"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn route_layer_keeps_the_fallback_and_logs_nothing() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = routes(&["/shows/{id}"]).fallback(async || "a page");
+    let app = app.route_layer(per_show(&Redlock::in_memory()));
+
+    assert_eq!(status(&app, "/about").await, 200);
+    assert_eq!(log.text(), "");
 }
