@@ -190,35 +190,43 @@ async fn both_versions_exclude_each_other_through_evictions() {
     assert_exclusive(&histories);
 }
 
-/// The released version follows the address. The current one stays with the previous primary while
-/// its new connections are refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
-async fn both_versions_exclude_each_other_through_a_failover_behind_a_fixed_address() {
+/// One process follows the address to the new primary. The other one stays with the previous primary
+/// while its new connections are refused. Each is given as its name and its program.
+async fn fail_over_between(follower: (&'static str, &Path), straggler: (&'static str, &Path)) {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");
     let servers = Fleet::start_with(2, options).await;
     servers[1].follow(servers[0].port()).await;
     let address = Proxy::in_front_of(&servers[0]).await;
     let cut_off = Proxy::in_front_of(&servers[0]).await;
     let histories = TempDir::new().unwrap();
-    let released = Peer::start_at("released", &released(), vec![address.url()], &histories);
-    let current = Peer::start_at("current", Path::new(CURRENT), vec![cut_off.url()], &histories);
-    released.works("at first").await;
-    current.works("at first").await;
+    let follower = Peer::start_at(follower.0, follower.1, vec![address.url()], &histories);
+    let straggler = Peer::start_at(straggler.0, straggler.1, vec![cut_off.url()], &histories);
+    follower.works("at first").await;
+    straggler.works("at first").await;
 
     cut_off.refuse().await;
-    current.works("while its new connections fail").await;
+    straggler.works("while its new connections fail").await;
 
     servers[1].promote().await;
     address.lead_to(&[&servers[1]]).await;
-    released.works("on the new primary").await;
-    released.works("while the other version is cut off").await;
+    follower.works("on the new primary").await;
+    follower.works("while the other version is cut off").await;
 
     cut_off.lead_new_connections_to(&[&servers[1]]);
     cut_off.accept().await;
-    current.works("on the new primary").await;
+    straggler.works("on the new primary").await;
 
-    released.stop();
-    current.stop();
+    follower.stop();
+    straggler.stop();
     assert_exclusive(&histories);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn both_versions_exclude_each_other_through_a_failover_behind_a_fixed_address() {
+    let program = released();
+    let released = ("released", program.as_path());
+    let current = ("current", Path::new(CURRENT));
+
+    tokio::join!(fail_over_between(released, current), fail_over_between(current, released));
 }

@@ -170,15 +170,14 @@ fn released_run(fleet: &Fleet, options: &[&str]) -> Command {
 async fn the_background_processes_of_each_version_block_the_runs_of_the_other() {
     let fleet = Fleet::start(1).await;
 
-    let current = Holder::start(run(&fleet, &["job"]), LEAVES_WORKER).await;
-    eventually_explained(|| run(&fleet, &["job"])).await;
-    assert_eq!(skipped(|| released_run(&fleet, &["job"])).await, "");
-    assert_eq!(current.finish().await.code, Some(0));
+    for [holding, quiet] in [[run, released_run], [released_run, run]] {
+        let holder = Holder::start(holding(&fleet, &["job"]), LEAVES_WORKER).await;
 
-    // Version 0.3.0 writes no note.
-    let mut released = Holder::start(released_run(&fleet, &["job"]), LEAVES_WORKER).await;
-    assert!(released.running.message().await.contains("holding the lock"));
-    assert_eq!(skipped(|| run(&fleet, &["job"])).await, "");
-    assert_eq!(released.finish().await.code, Some(0));
+        let message = eventually_explained(|| quiet(&fleet, &["job"])).await;
+
+        let process = format!("/{}, ", holder.running.child.id().unwrap());
+        assert!(message.contains(&process), "{message}");
+        assert_eq!(holder.finish().await.code, Some(0));
+    }
     fleet.eventually_empty(RELEASED).await;
 }
