@@ -17,7 +17,7 @@ use crate::BoxFuture;
 /// and a shutdown.
 ///
 /// After this call, these signals no longer end the process. [`serve`](crate::serve()) listens for
-/// them itself, so you need this function only for other servers.
+/// them itself, so you need this function only for other servers, and to end an endless response.
 ///
 /// Such a server does not wait for a handler whose client has left, so the end of `main` would stop
 /// that handler halfway. After the server has stopped, wait for the

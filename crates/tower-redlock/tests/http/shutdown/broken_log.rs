@@ -68,7 +68,8 @@ async fn a_server_that_cuts_a_response_off_closes_the_locks_although_the_log_pan
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let server = serve(listener, Router::new().route("/", get(endless)), redlock.clone());
     let server = tokio::spawn(server.max_request_wait(Duration::ZERO).into_future());
-    client.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+    let request = b"GET / HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
+    client.write_all(request).await.unwrap();
     client.read_u8().await.unwrap();
     let _log = break_the_log(Level::WARN);
 

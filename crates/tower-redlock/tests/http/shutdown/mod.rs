@@ -5,4 +5,5 @@ mod repeated_signals;
 mod running_handlers;
 mod serve;
 mod shared_redlock;
+mod transfers;
 mod virtual_time;

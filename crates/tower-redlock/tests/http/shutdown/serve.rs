@@ -11,7 +11,7 @@ use axum::body::{Body, to_bytes};
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, Log, assert_printed, eventually, own_process};
+use redlock_tests::{HANG, assert_printed, eventually, own_process};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +20,6 @@ use tokio::time::sleep;
 use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::read_body::ReadBodyLayer;
 use tower_redlock::{RedlockLayer, key};
-use tracing::Level;
 
 use crate::support::Gate;
 
@@ -34,10 +33,6 @@ async fn export() -> Body {
     }))
 }
 
-async fn endless() -> Body {
-    Body::from_stream(stream::repeat_with(|| Ok::<_, Infallible>(vec![0; 1 << 16])))
-}
-
 struct Server {
     address: SocketAddr,
     redlock: Redlock,
@@ -46,8 +41,8 @@ struct Server {
 }
 
 impl Server {
-    /// Serves `/work`, which waits at the gate, `/upload`, which reads its body, and responses that
-    /// are streamed. All of them do so under a lock.
+    /// Serves `/work`, which waits at the gate, `/upload`, which reads its body, and `/export`,
+    /// which streams. All of them do so under a lock.
     async fn start(on_disconnect: Disconnect) -> Self {
         let redlock = Redlock::in_memory();
         let gate = Gate::default();
@@ -64,8 +59,7 @@ impl Server {
             .route("/late", post(reads_late))
             .route("/read", post(async |body: String| body).layer(ReadBodyLayer::new(9, 2 * HANG)))
             .layer(lock)
-            .route("/export", post(export).layer(streams.clone()))
-            .route("/endless", post(endless).layer(streams));
+            .route("/export", post(export).layer(streams));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tower_redlock::serve(listener, app, redlock.clone());
@@ -183,7 +177,6 @@ async fn a_stopped_server_waits_for_a_handler_whose_client_has_left() {
     assert_eq!(gate.finished(), 1);
 }
 
-/// The handler works for longer than the server waits for other responses.
 #[tokio::test]
 async fn a_stopped_server_finishes_a_response_that_is_sent_under_a_lock() {
     own_process!();
@@ -196,16 +189,6 @@ async fn a_stopped_server_finishes_a_response_that_is_sent_under_a_lock() {
     signal(Signal::TERM);
     let exported = answer(client).await;
     assert!(exported.contains("row 30") && exported.ends_with("0\r\n\r\n"), "{exported}");
-    server.ended().await;
-}
-
-#[tokio::test]
-async fn a_stopped_server_does_not_wait_for_a_client_that_reads_nothing() {
-    own_process!();
-    let server = Server::start(Disconnect::Cancel).await;
-    let _client = server.send(format!("POST /endless {HEAD}content-length: 0\r\n\r\n")).await;
-    eventually(HANG, "the lock", async || server.is_held("path:/endless").await).await;
-    signal(Signal::TERM);
     server.ended().await;
 }
 
@@ -261,28 +244,6 @@ async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configura
     tokio::time::timeout(HANG, server).await.expect("the server ends").unwrap().unwrap();
     assert_eq!(gate.finished(), 1);
     running.await.unwrap().unwrap();
-}
-
-#[tokio::test]
-async fn a_stopped_server_warns_only_if_it_cuts_a_response_off() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let app = Router::new().route("/export", post(export)).route("/endless", post(endless));
-
-    for (path, wait, warnings) in [("/export", HANG, 0), ("/endless", Duration::ZERO, 1)] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let server = tower_redlock::serve(listener, app.clone(), Redlock::in_memory());
-        let server = tokio::spawn(server.max_request_wait(wait).into_future());
-        client.write_all(format!("POST {path} {HEAD}\r\n").as_bytes()).await.unwrap();
-        client.read_u8().await.unwrap();
-
-        signal(Signal::TERM);
-        let ended = tokio::time::timeout(HANG, server).await.expect("the server ends");
-
-        ended.unwrap().unwrap();
-        assert_eq!(log.lines("raise `Serve::max_request_wait`").len(), warnings, "{path}");
-    }
 }
 
 #[tokio::test]
