@@ -1,0 +1,8 @@
+//! The worker as real processes, on a real Redis server.
+
+#![cfg(unix)]
+
+mod messages;
+mod provider;
+mod shop;
+mod signals;
