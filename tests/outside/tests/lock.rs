@@ -6,6 +6,7 @@ use redlock_core::config::{Safety, Server};
 use redlock_core::locks::Released;
 use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_outside::{Redis, block_on};
+use tower_redlock::Once;
 use tower_redlock::idempotency::{Persistence, RedisRecords};
 
 fn redlock(server: Server) -> Redlock {
@@ -79,6 +80,21 @@ fn records_in_redis_need_no_feature() {
     });
 
     assert_eq!(deleted, 0);
+}
+
+#[test]
+fn once_needs_no_feature() {
+    let redis = Redis::start();
+
+    let values = block_on(async {
+        let records = RedisRecords::connect(&redis.url(), Persistence::NotRequired).await.unwrap();
+        let once = Once::new("invoices", redlock(redis.plain()), records, Duration::MAX);
+        let first = once.run(42, async |_| Ok(1)).await.unwrap();
+        let second = once.run(42, async |_| Ok(2)).await.unwrap();
+        [first, second]
+    });
+
+    assert_eq!(values, [1, 1]);
 }
 
 #[test]
