@@ -178,7 +178,7 @@ impl Orders for Shop {
         }
         // From here on, an error leaves the call unfinished, because the card may be charged.
         let work = record.begin_work();
-        // Send the provider the first 32 digits of `record.id()`, by which you find the charge.
+        // Send the provider `record.id().reference()`, by which you find the charge.
         sleep(self.work_time).await;
         order.is_paid = true;
         self.database.save(id, order).await;

@@ -209,7 +209,7 @@ impl Store {
         let payment = Payment {
             // The id is the same for all attempts, even if the database loses this payment. The
             // provider ignores an id that it has already charged.
-            payment_id: format!("pay_{:.32}", record.to_string()),
+            payment_id: format!("pay_{}", record.reference()),
             account: account.to_string(),
             amount_cents: *amount_cents,
             status: IN_PROGRESS.into(),

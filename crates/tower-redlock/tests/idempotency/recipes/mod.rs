@@ -13,6 +13,7 @@ mod concurrency_limit;
 #[cfg(all(feature = "postgres", feature = "serve"))]
 mod existing_application;
 mod failed_begin;
+mod failed_query;
 mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;

@@ -18,7 +18,7 @@ const HOUR: Duration = Duration::from_hours(1);
 /// The payment service's handler with its table. It leaves requests that are a day old to an
 /// operator, and has to pass all the same.
 async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
-    let reference = &record.id().to_string()[..32];
+    let reference = &record.id().reference();
     let work = record.begin_work();
     payments::open(reference, 500).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let earlier = match record.unfinished_since() {
@@ -89,15 +89,14 @@ impl Task {
         recovery: Recovery<MemoryRecords>,
         id: RecordId,
     ) -> Result<(), BoxError> {
-        let digits = id.to_string();
         let aborts = match self {
-            Self::NeverAborts if fake::find(&digits[..32]).await?.is_none() => return Ok(()),
+            Self::NeverAborts if fake::find(&id.reference()).await?.is_none() => return Ok(()),
             Self::Printed | Self::NeverAborts => false,
             Self::AbortsEverything => true,
             Self::AbortsPendingCharges => {
-                fake::find(&digits[..32]).await? == Some(fake::Decision::Pending)
+                fake::find(&id.reference()).await? == Some(fake::Decision::Pending)
             }
-            Self::SearchesWith64Digits => fake::find(&digits).await?.is_none(),
+            Self::SearchesWith64Digits => fake::find(&id.to_string()).await?.is_none(),
         };
         if !aborts {
             return recover(recovery, id).await;

@@ -7,7 +7,7 @@ async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCod
         tracing::info!(%error, "the amount is not a number");
         StatusCode::BAD_REQUEST
     })?;
-    let reference = &record.id().to_string()[..32];
+    let reference = &record.id().reference();
 
     let work = record.begin_work();
     // Before the charge, because its webhook may arrive at once.

@@ -35,9 +35,8 @@ async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCod
         tracing::info!(%error, "the amount is not a number");
         StatusCode::BAD_REQUEST
     })?;
-    // The provider's reference of this payment, which is the same in each retry. It has only 32 of
-    // the id's digits, because some providers refuse more than 36 characters.
-    let reference = &record.id().to_string()[..32];
+    // The provider's reference of this payment, which is the same in each retry.
+    let reference = &record.id().reference();
 
     // From here on, an error is not stored, and the retry runs this handler again.
     let work = record.begin_work();
@@ -95,7 +94,7 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
     let recovery = shop.once.recovery();
     let records = &shop.store;
     let lag = 15 * MINUTE;
-    let reference = &id.to_string()[..32];
+    let reference = &id.reference();
     // The recipe begins.
     let openings = payments::openings(reference).await?; // before `abort` lets a retry in
     // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
@@ -321,7 +320,7 @@ async fn a_payment_that_was_settled_as_not_done_takes_another_amount_only_after_
         let shop = Shop::new();
         assert_eq!(shop.pay("90000", "call").await, 502);
         let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
-        let reference = &id.to_string()[..32];
+        let reference = &id.reference();
         let openings = payments::openings(reference).await.unwrap();
         let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
         assert_eq!(request.abort().await.unwrap(), WriteResult::Stored);
