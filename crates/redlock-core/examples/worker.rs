@@ -4,6 +4,9 @@
 //! `REDLOCK_KEY_PREFIX=locks:`, and
 //! run `cargo run -p redlock-core --example worker` in several terminals. If one is stopped or
 //! killed, another one takes over. On new servers, the job starts after a quarantine of 30 seconds.
+//!
+//! A lock does not keep finished work from running again. For a queue message or a job that must run
+//! only once, see `examples/worker` in the repository.
 
 use std::error::Error;
 use std::time::Duration;
