@@ -2,6 +2,10 @@
 //!
 //! Each lock is one atomic step here. All requests are in one process, so a request also needs the
 //! ticket of a wait queue before it can try a key.
+//!
+//! A list with aliases waits only while it holds nothing, although busy keys can starve it. The
+//! search shows why: in the order of its names it deadlocks with a list of hashes (M154), and in the
+//! order of its hashes it deadlocks with `LockScope::lock_all` and with a list of `Key::new` (M157).
 
 use std::fmt;
 
@@ -24,10 +28,13 @@ pub enum Request {
     Name,
     /// Both names with their aliases.
     Names,
-    /// The hashes of both names, as a key function has them.
+    /// The hashes of both names, as a key function or a `Locked` with `Key::hashed` has them.
     Hashes,
-    /// Both names and their hashes as four locks, as a handler takes them.
+    /// Both names and their hashes as four locks in the order of their bytes, as
+    /// `LockScope::lock_all` or a `Locked` with strings takes them.
     Forms,
+    /// Both names without their aliases, as a list of `Key::new` has them.
+    Exact,
     /// The key of name A alone.
     Ordinary,
     /// A writer of that key.
@@ -83,9 +90,13 @@ impl Lists {
     fn locks_of(&self, request: usize) -> &'static [u8] {
         match self.requests[request] {
             Request::Name => &[NAME_A | HASH_A],
+            Request::Names if self.mutant == Some(Mutant::AliasesWaitInOrderOfHashes) => {
+                &[NAME_B | HASH_B, NAME_A | HASH_A]
+            }
             Request::Names => &[NAME_A | HASH_A, NAME_B | HASH_B],
             Request::Hashes => &[HASH_B, HASH_A],
             Request::Forms => &[NAME_A, NAME_B, HASH_B, HASH_A],
+            Request::Exact => &[NAME_A, NAME_B],
             Request::Ordinary => &[NAME_A],
             Request::Writer if self.mutant != Some(Mutant::WriterWithoutKey) => {
                 &[NAME_A, WRITER_KEY, SLOT]
@@ -122,14 +133,17 @@ impl Protocol for Lists {
     fn steps(&self, state: &Self::State, steps: &mut Vec<Step>) {
         let tickets = state.iter().fold(0, |all, progress| all | progress.tickets);
         let locked = state.iter().fold(0, |all, progress| all | progress.keys);
+        let waits_in_order = matches!(
+            self.mutant,
+            Some(Mutant::AliasesWaitInOrder | Mutant::AliasesWaitInOrderOfHashes)
+        );
         for (request, progress) in state.iter().enumerate().filter(|(_, one)| !one.has_ended) {
             let Some((keys, queue)) = self.next_lock(state, request) else {
                 steps.push(Step::End(request));
                 continue;
             };
-            let only_tries = self.requests[request] == Request::Names
-                && progress.locks > 0
-                && self.mutant != Some(Mutant::AliasesWaitInOrder);
+            let only_tries =
+                self.requests[request] == Request::Names && progress.locks > 0 && !waits_in_order;
             if tickets & queue == 0 {
                 steps.push(Step::Enter(request));
             } else if progress.tickets & queue != 0 && locked & keys == 0 {

@@ -3,6 +3,7 @@
 
 use clap::ValueEnum;
 use redlock_models::cases::{Effort, Verdict, all};
+use redlock_models::lists::{Lists, Request};
 use redlock_models::mutant::Mutant;
 use redlock_models::names::{Event, Names};
 use redlock_models::probes::Probes;
@@ -29,6 +30,19 @@ fn every_mistake_of_the_models_has_a_quick_search() {
     for mutant in Mutant::value_variants() {
         assert!(quick().any(|case| case.mutant == Some(*mutant)), "{mutant}");
     }
+}
+
+#[test]
+fn a_list_that_waits_in_the_order_of_its_hashes_deadlocks_only_with_lists_of_plain_names() {
+    use Request::{Exact, Forms, Hashes, Name, Names};
+    let deadlocks = |requests| {
+        let lists = Lists { requests, mutant: Some(Mutant::AliasesWaitInOrderOfHashes) };
+        refute(&lists, 1_000_000).found.is_some()
+    };
+
+    assert!(!deadlocks(&[Name, Names, Names, Hashes]));
+    assert!(deadlocks(&[Names, Forms]));
+    assert!(deadlocks(&[Names, Exact]));
 }
 
 #[test]

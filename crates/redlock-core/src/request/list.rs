@@ -5,7 +5,8 @@
 //! in the same order and can't deadlock.
 //!
 //! No such order exists for keys with aliases, because other lists lock the aliases in their own
-//! order. So a list with aliases waits only while it holds nothing (`model --mutant M154`).
+//! order. So a list with aliases waits only while it holds nothing, although busy keys can starve it.
+//! It could deadlock in the order of its names (`model --mutant M154`), and of its hashes (M157).
 
 use std::collections::BTreeSet;
 use std::future::{Future, IntoFuture};

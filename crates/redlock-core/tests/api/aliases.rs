@@ -301,6 +301,36 @@ async fn a_list_with_aliases_gives_up_in_time_and_frees_its_keys() {
     }
 }
 
+/// The docs of `lock_all` state this limit, and advise the hashed keys.
+#[tokio::test(start_paused = true)]
+async fn busy_names_that_are_never_free_together_can_be_locked_by_their_hashes() {
+    let (_cluster, [redlock, other]) = service(1).await;
+    let names: Vec<String> = (0..12).map(|number| format!("seat {number}")).collect();
+    // Each name is busy half of the time, and the names take turns.
+    let keep_busy = async |(number, name): (u32, &String)| {
+        sleep(number * 10 * MILLISECOND).await;
+        loop {
+            let request = other.lock(name).wait(60 * SECOND);
+            request.run(|_| sleep(60 * MILLISECOND)).await.unwrap();
+            sleep(60 * MILLISECOND).await;
+        }
+    };
+    let lists = async {
+        sleep(SECOND).await;
+        let of_names = redlock.lock_all(&names).wait(5 * SECOND).await.map(drop);
+        let of_hashes = redlock.lock_all(names.iter().map(Key::hashed)).wait(2 * SECOND).await;
+        (of_names, of_hashes)
+    };
+
+    let (of_names, of_hashes) = tokio::select! {
+        _ = join_all((0..).zip(&names).map(keep_busy)) => unreachable!("the loops have no end"),
+        results = lists => results,
+    };
+
+    assert!(of_names.unwrap_err().is_contended());
+    assert_eq!(of_hashes.unwrap().len(), 12);
+}
+
 #[tokio::test(start_paused = true)]
 async fn lists_of_names_of_hashes_and_of_both_never_wait_for_each_other() {
     let (cluster, processes) = service(1).await;
@@ -310,6 +340,7 @@ async fn lists_of_names_of_hashes_and_of_both_never_wait_for_each_other() {
         vec![name(TRAM)],
         vec![name(CAR)],
         vec![Key::hashed(CAR), Key::hashed(TRAM)],
+        vec![exact(CAR), exact(TRAM)],
         [halves(CAR), halves(TRAM)].concat(),
     ];
     let work = async |process: &Redlock, keys: &[Key]| {
