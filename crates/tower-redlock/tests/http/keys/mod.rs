@@ -6,6 +6,7 @@ mod key_limit;
 mod long_lists;
 mod mismatched_keys;
 mod occupied_keys;
+mod order_of_names;
 mod path_ids;
 mod path_params;
 mod path_spellings;
