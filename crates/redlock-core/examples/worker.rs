@@ -24,12 +24,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Some(_) => Redlock::connect(Config::from_env()?.build()?).await?,
         None => Redlock::in_memory(),
     };
-    tokio::select! {
-        () = run_jobs(&redlock) => {}
-        stopped = stop_signal() => stopped?,
+    // The task listens from now on, so a signal during a job is not lost.
+    let mut stop = tokio::spawn(stop_signal());
+    loop {
+        // Check the signal only between two jobs. A cancelled job would keep its key for one TTL,
+        // and the other machines would have to wait that long.
+        run_job(&redlock).await;
+        tokio::select! {
+            stopped = &mut stop => break stopped??,
+            () = sleep(Duration::from_secs(1)) => {}
+        }
     }
-    // The job was dropped, and its lock is released in the background. `shutdown` waits for that
-    // release.
     redlock.shutdown(Duration::from_secs(2)).await;
     Ok(())
 }
@@ -48,19 +53,16 @@ async fn stop_signal() -> io::Result<()> {
     }
 }
 
-async fn run_jobs(redlock: &Redlock) {
-    loop {
-        // The lock is renewed while the job runs. If it is lost, the job is dropped.
-        // Without `max_hold`, a report that hangs would stop the job on all machines.
-        let job = redlock.lock("nightly-report").max_hold(Duration::from_secs(60));
-        match job.run(report).await {
-            Ok(pages) => println!("{pages} pages written"),
-            Err(error) if error.kind() == ErrorKind::Contended => {
-                println!("{} runs the job", error.holder().unwrap_or("another process"));
-            }
-            Err(error) => println!("no lock: {error}"),
+async fn run_job(redlock: &Redlock) {
+    // The lock is renewed while the job runs. If it is lost, the job is cancelled.
+    // Without `max_hold`, a report that hangs would stop the job on all machines.
+    let job = redlock.lock("nightly-report").max_hold(Duration::from_secs(60));
+    match job.run(report).await {
+        Ok(pages) => println!("{pages} pages written"),
+        Err(error) if error.kind() == ErrorKind::Contended => {
+            println!("{} runs the job", error.holder().unwrap_or("another process"));
         }
-        sleep(Duration::from_secs(1)).await;
+        Err(error) => println!("no lock: {error}"),
     }
 }
 

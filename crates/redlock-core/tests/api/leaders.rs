@@ -12,9 +12,6 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn finish_jobs_keeps_the_keys_of_unfinished_work_within_a_leader() {
     let redlock = Redlock::in_memory();
     let is_held = async |key| redlock.inspect(key).await.unwrap().held;
-    let cancelled = timeout(SECOND, redlock.with_lock("cancelled", |_| pending::<()>())).await;
-    assert!(cancelled.is_err());
-    assert!(!is_held("cancelled").await);
 
     let leader = redlock.election("leader").run(|_| redlock.with_lock("step", |_| pending::<()>()));
     let (led, ()) = tokio::join!(leader, async {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod aliases;
+mod cancelled_work;
 mod end_of_lease;
 mod extremes;
 mod fencing_tokens;

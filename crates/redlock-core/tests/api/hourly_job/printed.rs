@@ -7,7 +7,7 @@ async fn clean_up_hourly(redlock: Redlock) {
             .lock("cleanup")
             .name("cleanup")
             .min_hold(HOLD)
-            .max_hold(PERIOD) // frees the key if the job hangs
+            .max_hold(HOLD) // if the job hangs, its key is free before the next tick
             .server_wait(Duration::from_secs(60));
         // In its own task, so that a panic does not end this loop.
         match tokio::spawn(job.run(|_lease| clean_up())).await {
