@@ -90,6 +90,11 @@
 //!   unfinished record. After `--not-done`, the next call runs the work. After `--done`, calls get
 //!   [`AlreadyDone`](ErrorKind::AlreadyDone). In both cases, send the message to the queue again.
 //!
+//! After a crash, the record has only the start of its run, and the charge may have come as late as the
+//! end of the [`timeout`](Once::timeout). So add the timeout to the `--older-than` of
+//! `settle --not-done`. With a timeout of 5 minutes, a provider whose search lags by 15 minutes, and a
+//! search that began 2 minutes ago, pass `22m`.
+//!
 //! # Names and keys
 //!
 //! A record belongs to a name and a key. The key identifies the operation, as the id of an invoice
@@ -135,12 +140,22 @@
 //! another call makes in its own task, and all calls while `finish_jobs` waits for a lock with
 //! `min_hold`.
 //!
+//! `finish_jobs` drops the future of a [leader](redlock_core::election::Election::run) at once, which
+//! would interrupt a call inside of it. So let a leader make its calls in a task that it spawns.
+//!
 //! # In a handler
 //!
 //! A handler can make a call too. Set a short [`wait`](Once::wait) there, because the default keeps
 //! the client waiting for minutes. Under `RedlockLayer` and `IdempotencyLayer`, the handler goes on
 //! when its client disconnects, and so does the call. In a plain axum handler, a disconnect drops the
 //! call, which interrupts its run.
+//!
+//! # Without fencing tokens
+//!
+//! `Once` also works with [`Safety::Plain`](redlock_core::config::Safety::Plain), at the cost of one
+//! more round trip for each new key. If a failover gives two calls the same lock, the record still lets
+//! only one of them run. With `rerun_after`, however, the second call takes the running one for
+//! interrupted, so choose a delay above the `timeout` in that mode.
 
 mod context;
 mod error;
@@ -255,7 +270,9 @@ impl<S: RecordStore> Once<S> {
     ///
     /// A scheduled job that is safe to continue passes `Duration::ZERO`, and uses its scheduled time as
     /// the key. The other instances wait for the running one, and one of them takes the job over if that
-    /// instance crashes.
+    /// instance crashes. Let each instance repeat its call while [`Error::retry_after`] is `Some`, until
+    /// the job is too late to be useful. Otherwise nobody takes over a run that hangs, because the wait
+    /// of the other instances ends together with its timeout.
     pub fn rerun_after(mut self, delay: Duration) -> Self {
         self.settings.rerun_after = Some(delay);
         self
@@ -310,10 +327,11 @@ impl<S: RecordStore> Once<S> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped before the work has begun, it leaves no record. If it is dropped after
-    /// the work has returned `Ok`, a task stores the value. In between, dropping it cancels the work, and
-    /// the run counts as interrupted. As after a timeout, the key then stays locked for one TTL, because
-    /// the last statement of the work may still be running.
+    /// If the future is dropped before the work has begun, it leaves no new record, but the delay of a
+    /// rerun may begin again. If it is dropped after the work has returned `Ok`, a task stores the value.
+    /// In between, dropping it cancels the work, and the run counts as interrupted. As after a timeout or
+    /// a panic, the key then stays locked for one TTL, because the last statement of the work may still
+    /// be running.
     pub async fn run<T, F>(
         &self,
         key: impl fmt::Display,

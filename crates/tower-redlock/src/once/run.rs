@@ -164,7 +164,7 @@ impl<'s> Run<'s> {
                 }
             };
             let ended = ended_at(self.attempt, unix_now());
-            if let Some(record) = self.take_writable() {
+            if let Some(record) = self.record.take() {
                 record.replace(ended).await;
             }
             telemetry.interrupted(self.id, reason);
@@ -186,19 +186,11 @@ impl<'s> Run<'s> {
     /// Removes the attempt of a first run. A rerun restores the earlier attempt instead, whose outcome
     /// is still unknown, and whose delay does not begin again.
     async fn undo(&mut self) {
-        let Some(record) = self.take_writable() else { return };
+        let Some(record) = self.record.take() else { return };
         match self.earlier {
             Some(earlier) => record.replace(earlier).await,
             None => record.remove().await,
         }
-    }
-
-    /// Takes the record, unless a write could hit the attempt of another holder. Only a fencing token
-    /// prevents that once the lock is lost. The attempt that stays in the store counts as a crash.
-    fn take_writable(&mut self) -> Option<RunningRecord<CallLock>> {
-        let record = self.record.take()?;
-        let is_protected = self.lease.fencing_token().is_some() || !self.lease.is_lost();
-        is_protected.then_some(record)
     }
 
     /// Keeps the key locked for one TTL after the work was cancelled. The last statement that the work
@@ -223,26 +215,19 @@ impl<'s> Run<'s> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        if self.record.is_none() {
-            return;
-        }
-        let has_panicked = thread::panicking();
-        if !has_panicked {
-            self.keep_key();
-        }
+        self.keep_key();
+        let Some(record) = self.record.take() else { return };
         // Without a runtime, the attempt stays as it is, and counts as a crash.
         let Ok(runtime) = Handle::try_current() else { return };
-        let record = self.take_writable();
+        let reason = if thread::panicking() { "panic" } else { "dropped" };
         let ended = ended_at(self.attempt, unix_now());
         let telemetry = Arc::clone(&self.settings.telemetry);
         let id = self.id;
         // The task also logs, because a subscriber that panics during a panic would end the process.
         let ending = async move {
-            if let Some(record) = record {
-                record.replace(ended).await;
-            }
+            record.replace(ended).await;
             telemetry.count(Outcome::Failed(ErrorKind::OutcomeUnknown));
-            telemetry.interrupted(id, if has_panicked { "panic" } else { "dropped" });
+            telemetry.interrupted(id, reason);
         };
         runtime.spawn(ending.in_current_span());
     }

@@ -23,6 +23,10 @@ use crate::records::{Attempt, Entry, Label, Record, RecordId};
 /// The name of the locks of all calls, in the logs and metrics of `redlock-core`.
 const LOCK_NAME: &str = "once";
 
+/// The expiry of an attempt, after which a redelivery would run the work again. It is the end of the
+/// year 9999 and not `u64::MAX`, which a custom store may cast to a time in the past.
+const NEVER: u64 = 253_402_300_799;
+
 /// What a call does.
 #[expect(
     clippy::large_enum_variant,
@@ -123,9 +127,9 @@ impl<'s> Call<'s> {
         let telemetry = &settings.telemetry;
         let lease = guard.lease().clone();
         let lock = CallLock { guard: Arc::new(guard), call: running };
-        let reruns = if settings.rerun_after.is_some() { Reruns::Allowed } else { Reruns::Refused };
         let store = Arc::clone(&settings.store);
-        let mut record = RunningRecord::new(lock, store, id, lease.fencing_token(), reruns);
+        // Even without `rerun_after`, another instance may have that setting, as during a deployment.
+        let mut record = RunningRecord::new(lock, store, id, Some(lease.clone()), Reruns::Allowed);
 
         let mut plan = Plan::new(None, label);
         let decide = |interrupted: Option<Attempt>| {
@@ -159,7 +163,7 @@ impl<'s> Call<'s> {
             Start::Interrupted(TooEarly { earlier, until_rerun, has_crashed }) => {
                 // Store the estimated end of a crashed run. Otherwise each call would estimate it
                 // again, and the delay would begin only with the end of the run's timeout.
-                if has_crashed && until_rerun.is_some() && !lease.is_lost() {
+                if has_crashed && until_rerun.is_some() {
                     record.replace(earlier).await;
                 }
                 Err(telemetry.refused(id, until_rerun))
@@ -189,8 +193,7 @@ impl Plan {
         let started = Instant::now();
         let now = unix_now();
         let started_at = earlier.map_or(now, |earlier| earlier.started_at);
-        // The attempt never expires, because a late redelivery would then run the work again.
-        let attempt = Attempt::new(RUNNING, started_at, u64::MAX);
+        let attempt = Attempt::new(RUNNING, started_at, NEVER);
         Self { attempt: attempt.with_latest_at(Some(now)).with_label(label), earlier, started }
     }
 }

@@ -76,9 +76,9 @@ impl LockedRecord {
                 Err(error) => return Err(error.into()),
             };
             let Some(guard) = guard else { return Ok(None) };
-            let token = guard.fencing_token();
+            let lease = Some(guard.lease().clone());
             let mut record =
-                RunningRecord::new(GivesUp, Arc::clone(&store), id, token, Reruns::Allowed);
+                RunningRecord::new(GivesUp, Arc::clone(&store), id, lease, Reruns::Allowed);
             let mut stored = None;
             // Storing the attempt again gives it the fencing token of this lock.
             let decide = |found: Option<Attempt>| {

@@ -15,16 +15,17 @@
 //!
 //! The attempt of a rerun is never removed, because the interrupted run may have done work.
 //!
-//! Without a fencing token, a late removal could hit the attempt of a retry. So a removal is then
-//! never repeated. Its one try may outlast the caller only if the store has confirmed the attempt
-//! and the policy is [`Reruns::Refused`], because no retry replaces such an attempt.
+//! Without a fencing token, the store can't tell whose attempt a write removes or replaces. So such a
+//! write is never repeated, and is sent only while the lock is held. There is one exception: if the
+//! store has confirmed the attempt and the policy is [`Reruns::Refused`], no retry replaces that
+//! attempt, so its removal may come at any time.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, select};
-use redlock_core::FencingToken;
+use redlock_core::{FencingToken, Lease};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -106,11 +107,13 @@ pub(crate) struct RunningRecord<W> {
     pub(super) target: Target,
 }
 
-/// The entry to which the writes go. It has no lock, so that a write can outlive its [`Writer`].
+/// The entry to which the writes go. It does not keep the lock, so that a write can outlive its
+/// [`Writer`].
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) store: Arc<dyn Store>,
     pub(super) id: RecordId,
+    lease: Option<Lease>,
     pub(super) token: Option<FencingToken>,
     pub(super) reruns: Reruns,
     /// Whether the store had the attempt of an interrupted run.
@@ -118,15 +121,16 @@ pub(super) struct Target {
 }
 
 impl<W: Writer> RunningRecord<W> {
-    /// `writer` holds the lock of `id`, whose fencing token is `token`.
+    /// `writer` holds the lock of `id`, which has this `lease`.
     pub(crate) fn new(
         writer: W,
         store: Arc<dyn Store>,
         id: RecordId,
-        token: Option<FencingToken>,
+        lease: Option<Lease>,
         reruns: Reruns,
     ) -> Self {
-        Self { writer, target: Target { store, id, token, reruns, is_rerun: false } }
+        let token = lease.as_ref().and_then(Lease::fencing_token);
+        Self { writer, target: Target { store, id, lease, token, reruns, is_rerun: false } }
     }
 
     pub(crate) fn writer(&self) -> &W {
@@ -202,8 +206,9 @@ impl<W: Writer> RunningRecord<W> {
             self.write_last(LastWrite::Replace(attempt), true).await;
             return;
         }
-        // Without a fencing token, a late write could replace the attempt of a rerun.
-        if let Err(error) = in_time(store.begin(id, attempt, Existing::Replace, None)).await {
+        if self.target.holds_lock()
+            && let Err(error) = in_time(store.begin(id, attempt, Existing::Replace, None)).await
+        {
             W::warn(id, WriteProblem::Failed(&error));
         }
     }
@@ -218,7 +223,9 @@ impl<W: Writer> RunningRecord<W> {
             // Without a token it tries only once: a try that fails may still have removed the
             // attempt, and the next try could then remove that of a retry.
             self.write_last(LastWrite::Remove, token.is_some()).await;
-        } else if let Err(error) = in_time(store.abort(id, None)).await {
+        } else if self.target.holds_lock()
+            && let Err(error) = in_time(store.abort(id, None)).await
+        {
             W::warn(id, WriteProblem::Failed(&error));
         }
     }
@@ -248,6 +255,10 @@ impl<W: Writer> RunningRecord<W> {
 }
 
 impl Target {
+    fn holds_lock(&self) -> bool {
+        self.lease.as_ref().is_some_and(|lease| !lease.remaining().is_zero())
+    }
+
     /// Removes the attempt of a caller that has stopped waiting for its write. The write has no
     /// answer yet, but the store may have saved the attempt, and only the reply may be lost. The
     /// removal is tried only once, because the permits of [`REPEATED`] are needed to save results.
@@ -280,8 +291,8 @@ impl Target {
             Ok(_) if self.reruns == Reruns::Refused => {
                 within(LATE_WAIT, self.store.abort(&self.id, None)).await
             }
-            // A retry may have replaced the attempt with its own, so the attempt is not removed. A
-            // leftover attempt does not block the work for good, because retries may run.
+            Ok(_) if self.holds_lock() => in_time(self.store.abort(&self.id, None)).await,
+            // A retry may have replaced the attempt with its own, so the attempt is not removed.
             Ok(_) => return,
             Err(error) => Err(error),
         };

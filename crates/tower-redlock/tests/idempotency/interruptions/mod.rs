@@ -7,6 +7,7 @@ mod damaged_records;
 mod early_ends;
 mod failed_writes;
 mod interrupted_requests;
+mod late_removals;
 mod lock_release;
 mod lost_locks;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::once::{ErrorKind, Failure, not_done};
 use tower_redlock::records::{RecordId, RecordStore};
 
-use super::{Provider, SECOND, TTL, in_memory, invoices, kind};
+use super::{DAY, Provider, SECOND, TTL, in_memory, invoices, kind};
 use crate::Store;
 use crate::test_store::{Call, Observed, Observer};
 
@@ -38,7 +38,9 @@ enum Stage {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_work() {
-    for safety in [Safety::Guarded, Safety::Plain] {
+    for (safety, reruns) in
+        [(Safety::Guarded, false), (Safety::Plain, false), (Safety::Plain, true)]
+    {
         let mut seen = Vec::new();
         for millis in 0..100 {
             let cluster = Cluster::new(1);
@@ -46,6 +48,7 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             let redlock = cluster.redlock_with(|config| config.safety(safety)).unwrap();
             let store = Arc::new(Observed { store: Store::default(), observer: Distant });
             let invoices = invoices(&redlock, &store);
+            let invoices = if reruns { invoices.rerun_after(DAY) } else { invoices };
             let mut stage = Stage::BeforeWork;
             let call = invoices.run(1, async |_| {
                 stage = Stage::InWork;
@@ -104,7 +107,7 @@ async fn the_timeout_does_not_include_the_wait_for_another_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error_or_a_panic() {
+async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
     let (job, _) = in_memory();
     let job = job.rerun_after(Duration::ZERO).timeout(5 * SECOND).wait(2 * TTL);
     let hang = async |_| pending::<Result<bool, Failure>>().await;
@@ -124,10 +127,18 @@ async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error_or_a_
     assert!(wait_of_rerun("failed").await < SECOND);
 
     let in_task = job.clone();
-    let panics =
-        async move { in_task.run::<bool, _>("panicked", async |_| panic!("a test")).await };
-    assert!(tokio::spawn(panics).await.unwrap_err().is_panic());
-    assert!(wait_of_rerun("panicked").await < SECOND);
+    let beside_a_panic = async move {
+        let panics = async {
+            sleep(SECOND).await;
+            panic!("a test")
+        };
+        tokio::select! {
+            _ = in_task.run("beside a panic", hang) => {}
+            () = panics => {}
+        }
+    };
+    assert!(tokio::spawn(beside_a_panic).await.unwrap_err().is_panic());
+    assert!(wait_of_rerun("beside a panic").await >= TTL - SECOND);
 }
 
 #[tokio::test(start_paused = true)]

@@ -99,7 +99,7 @@ async fn check_interrupted(once: &Once<impl RecordStore>, store: &impl RecordSto
     assert_eq!(provider.charges(), 1);
     assert_eq!(refused.record_id(), id);
     assert_eq!(stored.label.as_str(), label);
-    assert!(stored.expires_at >= i64::MAX as u64, "an unfinished record never expires");
+    assert_eq!(stored.expires_at, 253_402_300_799, "the year 9999 fits the `i64` of any store");
     assert_eq!(rerun, (true, id.reference()));
     let Some(Entry::Finished(record)) = store.find(&id).await.unwrap() else { panic!() };
     assert!(record.expires_at <= now() + DAY.as_secs());
