@@ -74,7 +74,7 @@ const IDEMPOTENCY: &[Module<'_>] = &[
     ("layer", ALL_BELOW),
     ("service", ALL_BELOW),
     ("recorder", ALL_BELOW),
-    ("request_log", "settings, identity"),
+    ("request_log", "settings, warnings, identity"),
     ("recovery", ALL_BELOW),
     ("transaction", "pending, framing"),
     ("writer", ""),

@@ -1,7 +1,8 @@
 //! The queue, the payment provider and the store of records that all workers share.
 //!
-//! They are on their own Redis server, which has no faults, because `Once` needs a store that keeps
-//! its records. The provider has no idempotency keys, so only `Once` prevents a second charge.
+//! They are on their own Redis server, which keeps its data, as `Once` needs it. Only the connections to
+//! the store of records have faults. The provider has no idempotency keys, so only `Once` prevents a
+//! second charge.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, AsyncTypedCommands, Client, RedisResult, Script};
-use redlock_tests::RedisServer;
-use tokio::time::{sleep, timeout};
+use redlock_tests::{Proxy, RedisServer};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::Charges;
 use crate::report::all;
@@ -25,7 +26,8 @@ const REDELIVERY: Duration = Duration::from_millis(500);
 /// The time limit for the workers to empty the queue after the last fault.
 const DRAINED: Duration = Duration::from_secs(120);
 
-/// The file in the folder of a run that has the URL of the server.
+/// The file in the folder of a run that has two URLs of the server: the direct one, and that of its
+/// proxy.
 const URL_FILE: &str = "backend-url";
 
 /// Delivers the oldest message that is due. Otherwise, while the key `producing` exists, it sends a new
@@ -58,16 +60,36 @@ return receipt";
 #[derive(Debug)]
 pub(crate) struct Queue {
     _server: RedisServer,
+    to_store: Proxy,
     backend: Backend,
 }
 
 impl Queue {
     pub(crate) async fn start(folder: &Path) -> Self {
         let server = RedisServer::start().await;
-        fs::write(folder.join(URL_FILE), server.url()).expect("the folder can be written");
+        let to_store = Proxy::in_front_of(&server).await;
+        let urls = format!("{} {}", server.url(), to_store.url());
+        fs::write(folder.join(URL_FILE), urls).expect("the folder can be written");
         let backend = Backend::connect(folder).await;
         backend.connection().set("producing", 1).await.expect("the queue answers");
-        Self { _server: server, backend }
+        Self { _server: server, to_store, backend }
+    }
+
+    /// For this time, breaks the connections to the store about once a second, drops its replies, or
+    /// delays them.
+    pub(crate) async fn disturb_store(&self, lasts: Duration) {
+        let end = Instant::now() + lasts;
+        let some_time = || Duration::from_millis(fastrand::u64(..800));
+        while Instant::now() < end {
+            sleep(2 * some_time()).await;
+            match fastrand::u8(..3) {
+                0 => self.to_store.cut().await,
+                1 => self.to_store.drop_replies(),
+                _ => self.to_store.delay_replies(some_time()),
+            }
+            sleep(some_time()).await;
+            self.to_store.pass();
+        }
     }
 
     /// Sends no more invoices, and waits until the workers have acknowledged all messages.
@@ -112,19 +134,23 @@ impl Queue {
 /// The server, as a worker sees it.
 #[derive(Clone, Debug)]
 pub(super) struct Backend {
-    pub(super) url: String,
+    pub(super) store_url: String,
     connection: MultiplexedConnection,
 }
 
 impl Backend {
     pub(super) async fn connect(folder: &Path) -> Self {
-        let url = fs::read_to_string(folder.join(URL_FILE)).expect("the URL of the backend");
-        let client = Client::open(url.as_str()).expect("a valid URL");
+        let urls = fs::read_to_string(folder.join(URL_FILE)).expect("the URLs of the backend");
+        let (url, store_url) = urls.split_once(' ').expect("two URLs");
+        let client = Client::open(url).expect("a valid URL");
         // A suspended worker would take its own pause for a timeout.
         let config =
             AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
         let connection = client.get_multiplexed_async_connection_with_config(&config).await;
-        Self { url, connection: connection.expect("the backend accepts connections") }
+        Self {
+            store_url: store_url.into(),
+            connection: connection.expect("the backend accepts connections"),
+        }
     }
 
     fn connection(&self) -> MultiplexedConnection {

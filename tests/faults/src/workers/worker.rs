@@ -2,11 +2,13 @@
 
 use std::collections::HashSet;
 use std::future::pending;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlock_core::Redlock;
+use redlock_tests::{HANG, eventually};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -20,6 +22,9 @@ use crate::report::Tally;
 
 /// The duration of a step of the work, such as a query.
 const STEP: Duration = Duration::from_millis(5);
+
+/// The payload of a deliberate panic.
+struct OnPurpose;
 
 struct Worker {
     invoices: Once<RedisRecords>,
@@ -38,12 +43,11 @@ pub(crate) async fn work(
     job: &Job,
     mut stop: watch::Receiver<bool>,
 ) -> (Tally, Vec<String>) {
-    // Runs panic on purpose.
-    std::panic::set_hook(Box::new(|_| ()));
     let ttl = job.options.ttl;
     let backend = Backend::connect(&job.folder).await;
-    let records = RedisRecords::connect(&backend.url, Persistence::NotRequired).await;
-    let records = records.expect("the store answers");
+    let connect =
+        async || RedisRecords::connect(&backend.store_url, Persistence::NotRequired).await;
+    let records = eventually(HANG, "the store", connect).await;
     let invoices = Once::new("invoices", redlock.clone(), records, Duration::from_hours(24));
     let worker = Arc::new(Worker {
         invoices: invoices.rerun_after(LAG).timeout(3 * ttl).wait(2 * ttl),
@@ -70,8 +74,14 @@ impl Worker {
                 sleep(4 * STEP).await;
                 continue;
             };
-            let handled = tokio::spawn(Arc::clone(&self).handle(message)).await;
-            self.tally.lock().count(&handled.unwrap_or_else(|_| "panicked".into()));
+            let outcome = match tokio::spawn(Arc::clone(&self).handle(message)).await {
+                Ok(outcome) => outcome,
+                Err(error) => {
+                    assert!(error.into_panic().is::<OnPurpose>(), "the library has panicked");
+                    "panicked".into()
+                }
+            };
+            self.tally.lock().count(&outcome);
         }
     }
 
@@ -122,7 +132,7 @@ impl Worker {
         match dice {
             7..11 => return Err("the answer of the provider was lost".into()),
             11 => pending().await,
-            12 => panic!("a run that panics after it has charged"),
+            12 => resume_unwind(Box::new(OnPurpose)),
             _ => sleep(STEP).await,
         }
         Ok(receipt.ok_or("the provider has refused a late charge")?)
