@@ -103,9 +103,9 @@ async fn a_stream_that_may_write_stops_and_keeps_its_key_for_one_ttl() {
         leave_halfway(route, method).await;
 
         timeout(SECOND, gate.dropped()).await.expect("the stream stops");
-        sleep(5 * SECOND).await;
+        sleep(9 * SECOND).await;
         assert!(is_held(&redlock, KEY).await, "{case}");
-        sleep(5 * SECOND).await;
+        sleep(2 * SECOND).await;
         assert!(!is_held(&redlock, KEY).await, "{case}");
     }
 }
