@@ -14,12 +14,12 @@ use http::{Extensions, HeaderMap, StatusCode};
 use redlock_core::__private::GuardExt;
 use redlock_core::{Guard, Key};
 
+use crate::BoxError;
 use crate::last_warning::warn_if_due;
 use crate::lock::request_state::RequestState;
 use crate::lock::settings::Disconnect;
 use crate::rejection::RejectionKind;
-use crate::work::{Mark, REPLAYED};
-use crate::{BoxError, grpc};
+use crate::work::{Mark, REPLAYED, has_timeout_status};
 
 /// Keeps the keys if a timeout may have produced this response.
 pub(in crate::lock) fn keep_keys_after_response(
@@ -28,8 +28,7 @@ pub(in crate::lock) fn keep_keys_after_response(
     headers: &HeaderMap,
     extensions: &Extensions,
 ) {
-    let is_timeout = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT);
-    if !is_timeout && !grpc::is_timeout(headers) {
+    if !has_timeout_status(status, headers) {
         return;
     }
     let is_rejection = extensions.get::<RejectionKind>().is_some();

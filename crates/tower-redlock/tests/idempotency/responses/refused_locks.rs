@@ -319,7 +319,12 @@ async fn assert_unfinished<H: Handler<T, ()>, T: 'static>(handler: H, status: u1
     let (redlock, apps) = stacks(handler);
     let _held = redlock.lock("account").await.unwrap();
     for (stack, app) in apps.iter().enumerate() {
-        assert_eq!([pay(app).await, pay(app).await], [(status, false), (409, false)], "{stack}");
+        assert_eq!(pay(app).await, (status, false), "{stack}");
+        if status == 504 {
+            // A lock layer takes that status for a timeout, and keeps its key.
+            sleep(crate::support::AFTER_STOP).await;
+        }
+        assert_eq!(pay(app).await, (409, false), "{stack}");
     }
 }
 
