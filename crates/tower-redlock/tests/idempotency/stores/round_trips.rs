@@ -1,4 +1,4 @@
-//! The round trips of a request, and connections that die before or during one of them.
+//! The round trips of a request and of a call of `Once`, and connections that die before or during one of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tower_redlock::idempotency::{
     Attempt, Begun, EXPIRES_IN, Existing, Fingerprint, IdempotencyLayer, Persistence, RecordId,
     RecordStore, RedisRecords, SqlRecords,
 };
+use tower_redlock::once::Once;
 
 use super::network::Network;
 use crate::{Work, is_replayed, keyed, send};
@@ -96,6 +97,52 @@ async fn a_request_takes_four_round_trips_and_a_replay_one_with_records_in_postg
         let app = app(&Work::ungated(), &redlock, records);
         assert_eq!(round_trips(&network, &app).await, expected);
     }
+}
+
+/// Returns the round trips of a new call of `Once` and of its replay. Each is the least of several,
+/// because new connections need more.
+async fn round_trips_of_calls(
+    network: &Network,
+    redlock: Redlock,
+    records: impl RecordStore,
+) -> [usize; 2] {
+    let once = Once::new("invoices", redlock, records, Duration::from_hours(1));
+    let mut least = [usize::MAX; 2];
+    for key in 0..20 {
+        // The work of the second call would return another value than the stored one.
+        for (least, value) in least.iter_mut().zip([1_u8, 2]) {
+            let call = async {
+                let returned = once.run(key, |_| async move { Ok(value) }).await;
+                assert_eq!(returned.unwrap(), 1, "{key}");
+            };
+            *least = network.round_trips(call).await.min(*least);
+        }
+    }
+    least
+}
+
+#[tokio::test]
+async fn a_call_takes_four_round_trips_and_a_replay_one_with_records_in_redis() {
+    let network = Arc::default();
+    let (_server, url) = redis(&network).await;
+    let redlock = locks(&url).await;
+    let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap();
+
+    let round_trips = round_trips_of_calls(&network, redlock, records).await;
+
+    assert_eq!(round_trips, [4, 1]);
+}
+
+#[tokio::test]
+async fn a_call_takes_four_round_trips_and_a_replay_one_with_records_in_postgresql() {
+    let network = Arc::default();
+    let (_redis, url) = redis(&network).await;
+    let redlock = locks(&url).await;
+    let (_server, _, records) = postgres(&network).await;
+
+    let round_trips = round_trips_of_calls(&network, redlock, records).await;
+
+    assert_eq!(round_trips, [4, 1]);
 }
 
 /// Loses the reply to the lookup, to the attempt and to the response, each after the server has
