@@ -120,11 +120,11 @@ async fn count_requests(section: &mut Section) -> Result<()> {
         if replays {
             section.expect_exactly("commands", AtMost(1.1));
         } else {
-            section.expect_exactly("for the record", AtMost(16.1));
+            section.expect_exactly("for the record", AtMost(11.1));
             // These goals are loose, because two numbers depend on the machine: how many locks
             // share a batch, and how many requests share the one `INFO` of each second.
             section.expect_exactly("for the lock", AtMost(4.0));
-            section.expect("commands", AtMost(18.0));
+            section.expect("commands", AtMost(13.0));
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use crate::client::resp::Requests;
 pub struct Command(Arc<Words>);
 
 /// The name and the arguments of a command in one buffer. That saves allocations, because the write
-/// of an idempotency record has about thirty arguments.
+/// of an idempotency record has about twenty arguments.
 struct Words {
     bytes: Vec<u8>,
     lengths: Vec<usize>,

@@ -7,10 +7,15 @@ use crate::BoxError;
 
 /// Encodes headers. No escaping is needed, because a `HeaderValue` contains no line break.
 pub(crate) fn encode(headers: &HeaderMap) -> Vec<u8> {
-    let line = |(name, value): (&HeaderName, &HeaderValue)| {
-        [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat()
-    };
-    headers.iter().flat_map(line).collect()
+    let line_len =
+        |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + 4;
+    let mut lines = Vec::with_capacity(headers.iter().map(line_len).sum());
+    for (name, value) in headers {
+        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+            lines.extend_from_slice(part);
+        }
+    }
+    lines
 }
 
 pub(crate) fn decode(lines: &[u8]) -> Result<HeaderMap, BoxError> {

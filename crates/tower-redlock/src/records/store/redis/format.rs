@@ -1,12 +1,11 @@
 //! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records)
 //! describes them.
 
-use std::fmt::Write;
+use std::borrow::Cow;
+use std::fmt::{Display, Write};
 use std::mem::take;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use http::StatusCode;
 use redlock_core::FencingToken;
 
@@ -50,81 +49,84 @@ impl Fields {
 }
 
 /// Builds the Redis keys of a store from their common prefix.
-#[derive(Clone, Debug)]
-pub(super) struct Keys(Arc<str>);
+#[derive(Debug)]
+pub(super) struct Keys {
+    prefix: String,
+    /// The key of the sorted set that indexes all entries by their expiry.
+    pub(super) expiry: String,
+    /// The key of the sorted set that indexes the attempts by their start.
+    pub(super) unfinished: String,
+}
 
 impl Keys {
     /// Appends `{redlock}:records:` to the prefix. Unless the prefix has its own hash tag,
     /// `{redlock}` keeps all records in one cluster slot. Lock keys may not contain `{redlock}`, so
     /// they never collide with records.
     pub(super) fn new(prefix: &str) -> Self {
-        Self(format!("{prefix}{{redlock}}:records:").into())
-    }
-
-    /// Returns the key of the sorted set that indexes all entries by their expiry.
-    pub(super) fn expiry(&self) -> String {
-        [&self.0, "expiry"].concat()
+        let prefix = format!("{prefix}{{redlock}}:records:");
+        let expiry = format!("{prefix}expiry");
+        let unfinished = format!("{prefix}unfinished");
+        Self { prefix, expiry, unfinished }
     }
 
     /// Returns the key of the hash of an entry.
     pub(super) fn entry(&self, id: &RecordId) -> String {
-        let mut key = String::with_capacity(self.0.len() + 64);
-        let _infallible = write!(key, "{}{id}", self.0);
+        let mut key = String::with_capacity(self.prefix.len() + 64);
+        let _infallible = write!(key, "{}{id}", self.prefix);
         key
-    }
-
-    /// Returns the keys that the script expects: the two indexes, and then the hashes of these
-    /// entries.
-    pub(super) fn of(&self, ids: &[RecordId]) -> Vec<String> {
-        let indexes = [self.expiry(), [&self.0, "unfinished"].concat()];
-        indexes.into_iter().chain(ids.iter().map(|id| self.entry(id))).collect()
     }
 }
 
-pub(super) fn token(token: Option<FencingToken>) -> Bytes {
-    token.map_or(0, |token| token.get()).to_string().into()
+/// An argument of `records.lua`.
+pub(super) type Argument<'a> = Cow<'a, [u8]>;
+
+pub(super) fn argument(value: impl Display) -> Argument<'static> {
+    value.to_string().into_bytes().into()
+}
+
+fn number(number: u64) -> Argument<'static> {
+    itoa::Buffer::new().format(number).as_bytes().to_vec().into()
+}
+
+pub(super) fn token(token: Option<FencingToken>) -> Argument<'static> {
+    number(token.map_or(0, |token| token.get()))
 }
 
 pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool {
     fields.get("token").is_some_and(|stored| *stored == *token(expected))
 }
 
-/// Returns the arguments for `HSET`: alternating names and values. Unused fields are written as
-/// empty, so that one `HSET` replaces the whole entry. `records.lua` relies on the order.
-pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<Bytes> {
-    let (state, fingerprint, started_at, record) = match entry {
-        Entry::Unfinished(attempt) => {
-            ("attempt", attempt.fingerprint, attempt.started_at.to_string(), None)
-        }
-        Entry::Finished(record) => {
-            let state = if record.body.is_some() { "response" } else { "no-body" };
-            (state, record.fingerprint, String::new(), Some(record))
-        }
-    };
-    let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
-    // An attempt stores `latest_at` in the `body` field. Stored attempts have it there, and the
-    // other processes of a rolling deployment read and replace it there.
-    let body = match entry {
-        Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
-        Entry::Finished(record) => record.body.clone(),
-    };
-    let headers = match entry {
-        Entry::Unfinished(attempt) => attempt.label.encode(),
-        Entry::Finished(record) => header_lines::encode(&record.headers),
-    };
-    let fields: [(&'static str, Bytes); 10] = [
-        ("version", VERSION.into()),
-        ("state", state.into()),
-        ("token", token(fencing_token)),
-        ("expires_at", entry.expires_at().to_string().into()),
-        ("fingerprint", fingerprint.as_bytes().to_vec().into()),
-        ("started_at", started_at.into()),
-        ("status", of_record(|record| record.status.as_u16().to_string().into())),
-        ("headers", headers.into()),
-        ("trailers", of_record(|record| header_lines::encode(&record.trailers).into())),
-        ("body", body.unwrap_or_default()),
-    ];
-    fields.into_iter().flat_map(|(name, value)| [name.into(), value]).collect()
+/// Returns the values of the fields `state`, `token`, `expires_at`, `fingerprint`, `started_at`,
+/// `status`, `headers`, `trailers` and `body`. `records.lua` relies on this order, and adds the names
+/// and the `version`. Unused fields are written as empty, so that one `HSET` replaces the whole entry.
+pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> [Argument<'_>; 9] {
+    let empty = Argument::default;
+    match entry {
+        Entry::Unfinished(attempt) => [
+            b"attempt".into(),
+            token(fencing_token),
+            number(attempt.expires_at),
+            attempt.fingerprint.as_bytes().into(),
+            number(attempt.started_at),
+            empty(),
+            attempt.label.encode().into(),
+            empty(),
+            // An attempt stores `latest_at` in the `body` field. Stored attempts have it there, and
+            // the other processes of a rolling deployment read and replace it there.
+            attempt.latest_at.map(number).unwrap_or_default(),
+        ],
+        Entry::Finished(record) => [
+            if record.body.is_some() { b"response".into() } else { b"no-body".into() },
+            token(fencing_token),
+            number(record.expires_at),
+            record.fingerprint.as_bytes().into(),
+            empty(),
+            record.status.as_str().as_bytes().into(),
+            header_lines::encode(&record.headers).into(),
+            header_lines::encode(&record.trailers).into(),
+            record.body.as_deref().unwrap_or_default().into(),
+        ],
+    }
 }
 
 /// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, its

@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use redlock_core::__private::client::{CallError, Command, LineId, Reply, SharedConnection};
 use sha1::{Digest, Sha1};
 use tokio::time::{Instant, timeout};
 
 use super::error::{Failure, Kind};
-use super::format::Keys;
+use super::format::{Argument, Keys};
 use super::info::Info;
 use super::persistence::Persistence;
 use super::reply;
@@ -47,10 +46,11 @@ type ScriptResult = Result<Option<(LineId, Reply)>, CallError>;
 pub(super) type SyncFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
 /// One operation of `records.lua`.
-pub(super) struct Call {
+pub(super) struct Call<'a> {
     pub(super) operation: &'static str,
-    pub(super) keys: Vec<String>,
-    pub(super) arguments: Vec<Bytes>,
+    /// The keys of the entries. The script also gets those of the two indexes.
+    pub(super) entries: Vec<String>,
+    pub(super) arguments: Vec<Argument<'a>>,
     /// Whether a handler may run as a result of this call. If so, the script first checks that the
     /// server is a primary, does not evict records, and has the required persistence.
     pub(super) admits: bool,
@@ -94,7 +94,7 @@ impl Keyspace {
         Self {
             prefix: String::new(),
             origin: Origin::Missing,
-            connection: server.for_key(&keys.expiry()),
+            connection: server.for_key(&keys.expiry),
             persistence,
             keys,
             passed: Mutex::default(),
@@ -109,7 +109,7 @@ impl Keyspace {
         Self {
             prefix: prefix.into(),
             origin,
-            connection: self.connection.for_key(&keys.expiry()),
+            connection: self.connection.for_key(&keys.expiry),
             persistence: self.persistence,
             keys,
             passed: Mutex::default(),
@@ -140,7 +140,7 @@ impl Keyspace {
     /// also logs any warnings about the server and the key prefix.
     ///
     /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
-    pub(super) fn run<'a>(&'a self, call: &'a Call) -> SyncFuture<'a, Result<Reply, Failure>> {
+    pub(super) fn run<'a>(&'a self, call: &'a Call<'_>) -> SyncFuture<'a, Result<Reply, Failure>> {
         // The box also keeps this large future out of the future of each request.
         Box::pin(async {
             let reply = self.check_and_evaluate(call).await.inspect_err(|_| self.distrust())?;
@@ -153,7 +153,7 @@ impl Keyspace {
 
     /// Runs a call that changes no entry. Repeats it once if the connection was closed or has
     /// reached the wrong server.
-    pub(super) async fn read(&self, call: &Call) -> Result<Reply, Failure> {
+    pub(super) async fn read(&self, call: &Call<'_>) -> Result<Reply, Failure> {
         match self.run(call).await {
             Err(Failure { kind: Kind::Disconnected | Kind::WrongServer, .. }) => {
                 self.run(call).await
@@ -182,7 +182,7 @@ impl Keyspace {
 
     /// Runs the script. The script skips its check of the server's settings if that check has
     /// passed on the same connection within [`CHECK_AGE`].
-    async fn check_and_evaluate(&self, call: &Call) -> Result<Reply, Failure> {
+    async fn check_and_evaluate(&self, call: &Call<'_>) -> Result<Reply, Failure> {
         let sent_at = Instant::now();
         let passed = *self.passed.lock();
         if call.admits
@@ -207,7 +207,7 @@ impl Keyspace {
 
     /// Runs `INFO` and passes the result to the script, for servers that forbid `INFO` inside
     /// scripts.
-    async fn evaluate_with_info(&self, call: &Call) -> Result<Reply, Failure> {
+    async fn evaluate_with_info(&self, call: &Call<'_>) -> Result<Reply, Failure> {
         let sent_at = Instant::now();
         let (line, info) = self.read_info_and_line().await?;
         if call.admits {
@@ -221,7 +221,7 @@ impl Keyspace {
     /// settings, stores that result in `passed`.
     fn note_check(
         &self,
-        call: &Call,
+        call: &Call<'_>,
         sent_at: Instant,
         answer: ScriptResult,
     ) -> Result<Reply, Failure> {
@@ -237,15 +237,24 @@ impl Keyspace {
         Ok(reply)
     }
 
-    async fn evaluate(&self, call: &Call, settings: &[u8], only: Option<LineId>) -> ScriptResult {
-        let count = call.keys.len().to_string();
-        let now = unix_now().to_string();
+    async fn evaluate(
+        &self,
+        call: &Call<'_>,
+        settings: &[u8],
+        only: Option<LineId>,
+    ) -> ScriptResult {
+        let now = unix_now();
         let command = |name: &str, script: &str| {
-            let words =
-                [name, script, &count].into_iter().chain(call.keys.iter().map(String::as_str));
-            let words = words.map(str::as_bytes);
-            let words = words.chain([call.operation.as_bytes(), settings, now.as_bytes()]);
-            Command::new(words.chain(call.arguments.iter().map(Bytes::as_ref)))
+            let Keys { expiry, unfinished, .. } = &self.keys;
+            let mut key_count = itoa::Buffer::new();
+            let mut time = itoa::Buffer::new();
+            let key_count = key_count.format(2 + call.entries.len());
+            let mut words = Vec::with_capacity(8 + call.entries.len() + call.arguments.len());
+            words.extend([name, script, key_count, expiry, unfinished].map(str::as_bytes));
+            words.extend(call.entries.iter().map(String::as_bytes));
+            words.extend([call.operation.as_bytes(), settings, time.format(now).as_bytes()]);
+            words.extend(call.arguments.iter().map(|argument| &**argument));
+            Command::new(words.iter().copied())
         };
         match self.connection.call_on(only, &command("EVALSHA", &SCRIPT_SHA)).await {
             Err(CallError::Server { code, .. }) if code == "NOSCRIPT" => {
@@ -298,7 +307,7 @@ impl Keyspace {
             // A cluster is not searched, because the previous prefix hashes to another slot, which
             // this node may not own.
             (Origin::Locks, Some(previous)) if !info.is_cluster() => {
-                let index = Keys::new(&previous).expiry();
+                let index = Keys::new(&previous).expiry;
                 let after_now = format!("({}", unix_now());
                 let live = ["ZRANGEBYSCORE", &index, &after_now, "+inf", "LIMIT", "0", "1"];
                 // Errors are ignored, because the Redis user may lack the permission for keys with
@@ -327,11 +336,11 @@ impl Keyspace {
         let call = async |words: &[&str]| {
             self.connection.call(words.iter().map(|word| Vec::from(*word)).collect()).await.ok()
         };
-        let index = Keys::new("").expiry();
+        let index = Keys::new("").expiry;
         let mut found = BTreeSet::new();
         let start = Instant::now();
         let search = async {
-            let own = reply::list(call(&["ZRANGE", &self.keys.expiry(), "0", "0"]).await?).ok()?;
+            let own = reply::list(call(&["ZRANGE", &self.keys.expiry, "0", "0"]).await?).ok()?;
             let pattern = format!("*{index}");
             let mut cursor = String::from("0");
             loop {

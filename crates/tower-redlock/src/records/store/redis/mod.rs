@@ -13,6 +13,7 @@ mod reply;
 mod url;
 
 use std::collections::BTreeSet;
+#[cfg(feature = "bb8-redis")]
 use std::fmt;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +22,6 @@ use std::sync::{Arc, OnceLock};
 use bb8_redis::bb8::{ManageConnection, Pool};
 #[cfg(feature = "bb8-redis")]
 use bb8_redis::redis::aio::MultiplexedConnection;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use redlock_core::__private::client::{Reply, SharedConnection};
 use redlock_core::{Config, FencingToken, Redlock};
@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::error::is_refused;
 use self::error::{Failure, Kind};
-use self::format::Fields;
+use self::format::{Argument, Fields, argument};
 use self::keyspace::{Call, Keyspace, Origin};
 pub use self::persistence::Persistence;
 use super::admission::Admission;
@@ -105,7 +105,7 @@ const MAX_LOOKUPS: usize = 512;
 /// | `fingerprint` | the 32 bytes of the `Fingerprint` |
 /// | `started_at` | the start of the first attempt; empty for a response |
 /// | `status` | the HTTP status; empty for an attempt |
-/// | `headers`, `trailers` | one line `name: value\r\n` for each value; empty for an attempt |
+/// | `headers`, `trailers` | one line `name: value\r\n` for each value; an attempt has only its `Label`, if any, as the header `redlock-label` |
 /// | `body` | in the `response` state, the bytes of the body; in the `attempt` state, the time of the latest attempt, or empty; otherwise empty |
 ///
 /// The store ignores other fields. `version` and `expires_at` keep their meaning in all later versions.
@@ -255,7 +255,7 @@ impl RedisRecords {
                 }
             }
             let Some((member, score)) = members.into_iter().nth(PAGE - 1) else { break };
-            last = vec![Bytes::from(member), Bytes::from(score)];
+            last = vec![Argument::from(member), Argument::from(score)];
         }
         attempts.sort_unstable_by_key(|(id, attempt)| (attempt.started_at, *id));
         attempts.dedup_by_key(|(id, _)| *id);
@@ -350,33 +350,34 @@ impl RedisRecords {
 
     /// Reads record ids from an index. The same call of the script can't also access the entries
     /// with these ids, because Redis needs all keys of a script call in advance.
-    async fn ids(&self, call: &Call) -> Result<Vec<RecordId>, BoxError> {
+    async fn ids(&self, call: &Call<'_>) -> Result<Vec<RecordId>, BoxError> {
         let ids = reply::strings(self.keyspace().read(call).await?)?;
         Ok(ids.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<_, _>>()?)
     }
 
-    fn call(
+    fn call<'a>(
         &self,
         operation: &'static str,
         ids: &[RecordId],
-        arguments: impl IntoIterator<Item = Bytes>,
-    ) -> Call {
+        arguments: impl IntoIterator<Item = Argument<'a>>,
+    ) -> Call<'a> {
+        let keys = &self.keyspace().keys;
         Call {
             operation,
-            keys: self.keyspace().keys.of(ids),
+            entries: ids.iter().map(|id| keys.entry(id)).collect(),
             arguments: arguments.into_iter().collect(),
             admits: false,
         }
     }
 
-    fn write_call(
+    fn write_call<'a>(
         &self,
         id: &RecordId,
-        entry: &Entry,
+        entry: &'a Entry,
         existing: &'static str,
         token: Option<FencingToken>,
-    ) -> Call {
-        let arguments = [argument(id), existing.into()].into_iter();
+    ) -> Call<'a> {
+        let arguments = [argument(id), existing.as_bytes().into()].into_iter();
         let write = self.call("write", &[*id], arguments.chain(format::encode(entry, token)));
         Call { admits: matches!(entry, Entry::Unfinished(_)), ..write }
     }
@@ -422,7 +423,8 @@ impl RecordStore for RedisRecords {
             Existing::Keep => "keep",
             Existing::Replace => "replace",
         };
-        let begin = self.write_call(id, &Entry::Unfinished(attempt), existing, token);
+        let entry = Entry::Unfinished(attempt);
+        let begin = self.write_call(id, &entry, existing, token);
         Ok(reply::write_result(&self.keyspace().run(&begin).await?)?)
     }
 
@@ -432,7 +434,8 @@ impl RecordStore for RedisRecords {
         attempt: Attempt,
         token: Option<FencingToken>,
     ) -> Result<Begun, BoxError> {
-        let begin = self.write_call(id, &Entry::Unfinished(attempt), "find", token);
+        let entry = Entry::Unfinished(attempt);
+        let begin = self.write_call(id, &entry, "find", token);
         let run = async || self.keyspace().run(&begin).await;
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
@@ -460,7 +463,8 @@ impl RecordStore for RedisRecords {
         record: Record,
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
-        let save = self.write_call(id, &Entry::Finished(record), "replace", token);
+        let entry = Entry::Finished(record);
+        let save = self.write_call(id, &entry, "replace", token);
         // Try a second time if the connection was closed while the handler ran. The store can't
         // leave this to the layer, because the layer does not repeat every failed write: it tries
         // to save a 5xx response only once.
@@ -507,8 +511,4 @@ impl RecordStore for RedisRecords {
             );
         }
     }
-}
-
-fn argument(value: impl fmt::Display) -> Bytes {
-    value.to_string().into()
 }

@@ -92,10 +92,12 @@ if operation == 'find' then
 end
 
 -- `existing` says what happens to a live attempt: 'keep', 'replace', or 'find', which returns any live entry instead.
+-- The values of the fields follow, in the order of `format::encode`. Their names are constants of this script, because
+-- Redis has to parse each argument and to copy it into Lua.
 if operation == 'write' then
-  local id, existing = ARGV[4], ARGV[5]
-  -- The names and values of the fields follow, in the order of `format::encode`.
-  local begins, new_token, expires_at, started_at = ARGV[9] == 'attempt', ARGV[11], ARGV[13], ARGV[17]
+  local id, existing, new_state, new_token, expires_at, fingerprint, started_at, status, headers, trailers, body =
+    unpack(ARGV, 4)
+  local begins = new_state == 'attempt'
   local state, token = live_entry()
   -- Check the server's settings only before an attempt is stored. A response is saved even on an unsafe server, because
   -- its work is done.
@@ -103,14 +105,28 @@ if operation == 'write' then
   if refusal then return refusal end
   if existing == 'find' then
     if state then return call('HGETALL', entry) end
-    rehearse_the_end()
+    -- The writes below fail on a full or read-only server, so only the permissions for the end are left to check. Asking
+    -- the ACL is cheaper than a rehearsal, but raises an error before Redis 7, and for a renamed command.
+    local is_known, is_allowed = pcall(function()
+      local may = redis.acl_check_cmd
+      return may('ZREM', expiry, '') and may('DEL', entry) and may('HGETALL', entry)
+    end)
+    if not (is_known and is_allowed and settings == 'safe') then rehearse_the_end() end
   end
   if state and (state ~= 'attempt' or existing == 'keep' or is_larger(token, new_token)) then return 0 end
   -- A full server refuses only new requests. Those that have begun can still finish, or be recovered.
-  if state or not begins then ignore_memory_limit() end
-  call('ZADD', expiry, expires_at, id)
-  if begins then call('ZADD', unfinished, started_at, id) end
-  call('HSET', entry, unpack(ARGV, 6))
+  if begins then
+    if state then ignore_memory_limit() end
+    call('ZADD', expiry, expires_at, id)
+    call('ZADD', unfinished, started_at, id)
+  elseif type(redis.pcall('ZADD', expiry, expires_at, id)) ~= 'number' then
+    -- The server may be full. Any other error occurs again, and ends the script.
+    ignore_memory_limit()
+    call('ZADD', expiry, expires_at, id)
+  end
+  call('HSET', entry, 'version', '1', 'state', new_state, 'token', new_token, 'expires_at', expires_at,
+    'fingerprint', fingerprint, 'started_at', started_at, 'status', status, 'headers', headers, 'trailers', trailers,
+    'body', body)
   if not begins then call('ZREM', unfinished, id) end
   return 1
 end
