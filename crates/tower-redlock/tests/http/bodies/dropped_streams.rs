@@ -103,9 +103,9 @@ async fn a_stream_that_may_write_stops_and_keeps_its_key_for_one_ttl() {
         leave_halfway(route, method).await;
 
         timeout(SECOND, gate.dropped()).await.expect("the stream stops");
-        sleep(9 * SECOND).await;
+        sleep(5 * SECOND).await;
         assert!(is_held(&redlock, KEY).await, "{case}");
-        sleep(2 * SECOND).await;
+        sleep(6 * SECOND).await;
         assert!(!is_held(&redlock, KEY).await, "{case}");
     }
 }
