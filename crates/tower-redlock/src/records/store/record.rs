@@ -12,7 +12,7 @@ use crate::records::fingerprint::Fingerprint;
 
 /// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in
 /// a replay.
-const NOT_REPLAYED: [HeaderName; 9] = [
+static NOT_REPLAYED: [HeaderName; 9] = [
     CONNECTION,
     CONTENT_LENGTH,
     DATE,
@@ -118,12 +118,16 @@ impl fmt::Debug for Record {
 }
 
 fn replayable(mut headers: HeaderMap) -> HeaderMap {
+    // Most responses have none of these headers, and comparing names is cheaper than hashing them.
+    if !headers.keys().any(|name| NOT_REPLAYED.contains(name)) {
+        return headers;
+    }
     // `Connection` can name further headers that belong to the connection.
     let lines = headers.get_all(CONNECTION).iter();
     let names = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     let named: Vec<_> =
         names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()).collect();
-    for name in NOT_REPLAYED.into_iter().chain(named) {
+    for name in NOT_REPLAYED.iter().chain(&named) {
         headers.remove(name);
     }
     headers
