@@ -20,6 +20,7 @@ use tokio::sync::Mutex;
 
 use crate::Result;
 use crate::idempotency::{pay, repeated_key};
+use crate::once::Worker;
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
@@ -57,6 +58,11 @@ pub(crate) enum Contender {
         app: Router,
         replays: bool,
     },
+    /// A worker that runs its work once for each key. `replays` has the same meaning as above.
+    Calls {
+        worker: Arc<Worker>,
+        replays: bool,
+    },
 }
 
 impl Contender {
@@ -90,6 +96,10 @@ impl Contender {
             }
             Self::Payments { app, replays: false } => pay(app, key, false).await?,
             Self::Payments { app, replays: true } => pay(app, &repeated_key(task), true).await?,
+            Self::Calls { worker, replays: false } => worker.handle(key, false).await?,
+            Self::Calls { worker, replays: true } => {
+                worker.handle(&repeated_key(task), true).await?;
+            }
         }
         Ok(())
     }

@@ -10,20 +10,17 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use bb8_redis::redis::aio::MultiplexedConnection;
-use bb8_redis::redis::{Client, cmd};
 use futures_util::future::try_join_all;
 use http_body_util::BodyExt;
 use redlock_core::Redlock;
 use redlock_tests::{Fleet, HANG, Postgres, eventually};
-use sqlx::PgPool;
-use sqlx::postgres::PgPoolOptions;
 use tower_redlock::idempotency::{
     IdempotencyLayer, Persistence, REPLAYED, RecordStore, RedisRecords, SqlRecords,
 };
 use tower_service::Service;
 
-use crate::contender::{Contender, Library, connect_patiently, without_nagle};
+use crate::claims::Claims;
+use crate::contender::{Contender, Library, connect_patiently};
 use crate::goal::Bound::AtLeast;
 use crate::interleave::interleave;
 use crate::load::{Figures, load};
@@ -31,8 +28,8 @@ use crate::relay::Relay;
 use crate::report::Section;
 use crate::{Result, Scale};
 
-const ROUND_TRIP: Duration = Duration::from_micros(500);
-const TASKS: usize = 64;
+pub(crate) const ROUND_TRIP: Duration = Duration::from_micros(500);
+pub(crate) const TASKS: usize = 64;
 const BODY: &[u8] = &[b'7'; 344];
 const KEY: &str = "idempotency-key";
 
@@ -40,10 +37,10 @@ const KEY: &str = "idempotency-key";
 const WEIGHED: usize = 100;
 
 /// The loads of each service: whether its requests are replays, and the number of tasks.
-const LOADS: [(bool, usize); 4] = [(false, 1), (true, 1), (false, TASKS), (true, TASKS)];
+pub(crate) const LOADS: [(bool, usize); 4] = [(false, 1), (true, 1), (false, TASKS), (true, TASKS)];
 
-const FIRST_RATIO: &str = "first/by hand";
-const REPLAY_RATIO: &str = "replays/by hand";
+pub(crate) const FIRST_RATIO: &str = "first/by hand";
+pub(crate) const REPLAY_RATIO: &str = "replays/by hand";
 
 pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let fleet = Fleet::start(1).await;
@@ -58,15 +55,12 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let in_sql =
         eventually(HANG, "PostgreSQL", async || SqlRecords::connect(&database).await).await;
     in_sql.create_table().await?;
-    let redis = Client::open(without_nagle(&urls[0])?)?.get_multiplexed_async_connection().await?;
-    let pool = PgPoolOptions::new().test_before_acquire(false).connect(&database).await?;
-    sqlx::query("CREATE TABLE claims (key TEXT PRIMARY KEY, body BYTEA)").execute(&pool).await?;
 
     let services = [
         ("Redis", "layer", with_layer(redlock.clone(), in_redis)),
-        ("Redis", "by hand", by_hand(Claims::Redis(redis))),
+        ("Redis", "by hand", by_hand(Claims::in_redis(&urls[0]).await?)),
         ("PostgreSQL", "layer", with_layer(redlock, in_sql)),
-        ("PostgreSQL", "by hand", by_hand(Claims::Postgres(pool))),
+        ("PostgreSQL", "by hand", by_hand(Claims::in_postgres(&database).await?)),
     ];
 
     let stored_bytes = async |store| -> Result<f64> {
@@ -165,51 +159,16 @@ pub(crate) fn with_layer(redlock: Redlock, records: impl RecordStore) -> Router 
 
 fn by_hand(claims: Claims) -> Router {
     let handler = async move |headers: HeaderMap| {
-        claims.handle(headers).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+        claim_and_save(claims, headers).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
     };
     Router::new().route("/", post(handler))
 }
 
-/// The simplest store that handles a key only once. It has no lock, no fingerprint, and no
-/// recovery.
-#[derive(Clone)]
-enum Claims {
-    Redis(MultiplexedConnection),
-    Postgres(PgPool),
-}
-
-impl Claims {
-    async fn handle(mut self, headers: HeaderMap) -> Result<Response> {
-        let key = headers.get(KEY).ok_or("no key")?.to_str()?;
-        if let Some(stored) = self.claim(key).await? {
-            return Ok(payment(stored, true));
-        }
-        self.save(key).await?;
-        Ok(payment(BODY.into(), false))
+async fn claim_and_save(mut claims: Claims, headers: HeaderMap) -> Result<Response> {
+    let key = headers.get(KEY).ok_or("no key")?.to_str()?;
+    if let Some(stored) = claims.claim(key).await? {
+        return Ok(payment(stored, true));
     }
-
-    /// Returns the stored body if the key was claimed before.
-    async fn claim(&mut self, key: &str) -> Result<Option<Vec<u8>>> {
-        Ok(match self {
-            Self::Redis(redis) => {
-                cmd("SET").arg(&[key, "", "NX", "GET", "EX", "86400"]).query_async(redis).await?
-            }
-            Self::Postgres(pool) => {
-                let claim = "WITH claim AS (INSERT INTO claims VALUES ($1, '') ON CONFLICT DO NOTHING) \
-                             SELECT body FROM claims WHERE key = $1";
-                sqlx::query_scalar(claim).bind(key).fetch_optional(&*pool).await?
-            }
-        })
-    }
-
-    async fn save(&mut self, key: &str) -> Result<()> {
-        match self {
-            Self::Redis(redis) => cmd("SET").arg((key, BODY, "KEEPTTL")).exec_async(redis).await?,
-            Self::Postgres(pool) => {
-                let save = sqlx::query("UPDATE claims SET body = $2 WHERE key = $1");
-                save.bind(key).bind(BODY).execute(&*pool).await?;
-            }
-        }
-        Ok(())
-    }
+    claims.save(key, BODY).await?;
+    Ok(payment(BODY.into(), false))
 }

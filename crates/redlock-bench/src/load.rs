@@ -83,7 +83,12 @@ pub(crate) async fn load<'s>(
                     // An error of this library ends the benchmark. Errors of other contenders are
                     // ignored, because other libraries may fail while a server hangs.
                     Err(error)
-                        if matches!(contender, Contender::Ours(_) | Contender::Payments { .. }) =>
+                        if matches!(
+                            contender,
+                            Contender::Ours(_)
+                                | Contender::Payments { .. }
+                                | Contender::Calls { .. }
+                        ) =>
                     {
                         return Err(error);
                     }

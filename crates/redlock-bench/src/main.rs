@@ -10,6 +10,7 @@
 //! survive, or a ratio misses its goal by a factor of two.
 
 mod capacity;
+mod claims;
 mod contender;
 mod contention;
 mod counters;
@@ -20,6 +21,7 @@ mod interleave;
 mod latency;
 mod leases;
 mod load;
+mod once;
 mod plot;
 mod relay;
 mod report;
@@ -120,6 +122,7 @@ enum Part {
     Contention,
     Http,
     Idempotency,
+    Once,
     Capacity,
     Leases,
 }
@@ -138,7 +141,7 @@ struct Scale {
 
 impl Part {
     const fn is_quick(self) -> bool {
-        !matches!(self, Self::Idempotency | Self::Capacity | Self::Leases)
+        !matches!(self, Self::Idempotency | Self::Once | Self::Capacity | Self::Leases)
     }
 
     async fn measure(self, scale: &Scale) -> Result<Section> {
@@ -152,6 +155,7 @@ impl Part {
             Self::Contention => contention::measure(scale).await,
             Self::Http => http::measure(scale).await,
             Self::Idempotency => idempotency::measure(scale).await,
+            Self::Once => once::measure(scale).await,
             Self::Capacity => capacity::measure(scale).await,
             Self::Leases => leases::measure(scale).await,
         }
