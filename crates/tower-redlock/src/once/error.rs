@@ -69,7 +69,8 @@ pub enum ErrorKind {
     /// The work has returned [`not_done`]. Retry after [`Error::retry_after`].
     NotDone,
     /// The process is shutting down, so this call did not run the work. Put the message back into the
-    /// queue, and stop fetching messages.
+    /// queue, and stop fetching messages. Check for this kind before you look at
+    /// [`Error::retry_after`], which is `None` because only another process can run the work.
     Stopping,
     /// This run or an earlier one was interrupted, and may have done part of the work. Retry after
     /// [`Error::retry_after`]. If that is `None`, no call runs the work until an operator has

@@ -103,8 +103,8 @@
 //!
 //! - **Renaming a `Once`, or formatting its keys differently, forgets all its records,** so a
 //!   redelivered message runs again.
-//! - Two consumers of one event need different names. Otherwise the second consumer gets the value of
-//!   the first, and skips its own work.
+//! - Two consumers of one event need different names, and so do two services that share a store.
+//!   Otherwise the second one gets the value of the first, and skips its own work.
 //! - Messages with the same key count as duplicates, whatever their payloads are. `Once` compares no
 //!   payloads, because a deployment can change how a message is serialized. To notice a changed
 //!   amount, put the amount into the value, and compare it after the call.

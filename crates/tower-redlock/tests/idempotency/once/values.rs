@@ -62,7 +62,8 @@ async fn a_value_without_a_json_form_reaches_only_the_first_caller() {
 
 #[tokio::test(start_paused = true)]
 async fn numbers_and_text_are_replayed_exactly() {
-    let value = (u128::MAX, i64::MIN, "Zoë\n\0\"".to_owned(), None::<u8>);
+    let floats: Vec<f64> = (1..1000).map(|number| f64::from(number) / 7.0).collect();
+    let value = (u128::MAX, i64::MIN, floats, "Zoë\n\0\"".to_owned(), None::<u8>);
 
     assert_eq!(second_call(value.clone()).await.unwrap(), value);
 }

@@ -66,10 +66,6 @@ impl Shop {
     }
 }
 
-fn reference(id: RecordId) -> String {
-    id.to_string()[..32].to_owned()
-}
-
 impl App {
     async fn charge(&self, reference: &str, order: Order, this: Try) -> Option<Decision> {
         if this.mishap == Some(Mishap::CallLost) {
@@ -100,7 +96,7 @@ async fn pay(
     order: String,
 ) -> Result<StatusCode, StatusCode> {
     let order = order.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reference = reference(record.id());
+    let reference = record.id().reference();
     let work = record.begin_work();
     let earlier = match record.unfinished_since() {
         Some(_) => app.provider.find(&reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?,
@@ -123,7 +119,7 @@ async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Resu
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     };
-    let (step, result) = match app.provider.find(&reference(id)).await? {
+    let (step, result) = match app.provider.find(&id.reference()).await? {
         Some(decision) => ("complete", request.complete_with(answer(decision)).await?),
         None => ("abort", request.abort().await?),
     };
