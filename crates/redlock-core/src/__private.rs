@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::Config;
 pub use crate::config::environment::read_variable;
+pub use crate::config::server::in_utf8;
 #[cfg(feature = "toml")]
 pub use crate::config::settings::ConfigFile;
 pub use crate::config::text::parse_duration;

@@ -52,7 +52,7 @@ fn code_blocks(page: &str) -> Vec<Vec<&str>> {
         if line.starts_with("#[cfg_attr(") && line.contains("doc = \"```") {
             open = Some(("///", Vec::new()));
         } else if let Some((marker, block)) = &mut open {
-            let line = line.strip_prefix(*marker).unwrap_or(line).trim();
+            let line = line.trim_prefix(*marker).trim();
             if line == "```" {
                 blocks.extend(open.take().map(|(_, block)| block));
             } else if !(line.is_empty() || line == "#" || line.starts_with("# ")) {

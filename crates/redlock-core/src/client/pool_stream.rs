@@ -4,6 +4,7 @@
 //! `redis` commands, and `redis` values back into bytes. The rest of the library treats it like any
 //! other stream.
 
+use core::fmt::NumBuffer;
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
@@ -15,7 +16,6 @@ use std::time::Duration;
 
 use bb8_redis::redis::aio::MultiplexedConnection;
 use bb8_redis::redis::{Cmd, Pipeline, RedisResult, Value, cmd};
-use itoa::Buffer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -211,7 +211,7 @@ fn write_value(value: &Value, to: &mut Vec<u8>) -> io::Result<()> {
     match value {
         Value::Nil => line(to, b'_', b""),
         Value::Okay => line(to, b'+', b"OK"),
-        Value::Int(number) => line(to, b':', Buffer::new().format(*number).as_bytes()),
+        Value::Int(number) => line(to, b':', number.format_into(&mut NumBuffer::new()).as_bytes()),
         Value::Double(number) => write!(to, ",{number}\r\n")?,
         Value::Boolean(is) => line(to, b'#', if *is { b"t" } else { b"f" }),
         Value::SimpleString(status) => line(to, b'+', status.as_bytes()),
@@ -245,7 +245,7 @@ fn write_text(to: &mut Vec<u8>, text: &[u8]) {
 }
 
 fn length(to: &mut Vec<u8>, kind: u8, length: usize) {
-    line(to, kind, Buffer::new().format(length).as_bytes());
+    line(to, kind, length.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Appends one line of RESP. It avoids `write!`, which would cost more than the rest of a short

@@ -4,6 +4,7 @@
 //! finds the end of a reply and limits its length. The reply is then read as [`Frame`]s that borrow
 //! from the buffer.
 
+use core::fmt::NumBuffer;
 use std::fmt;
 
 /// The maximum length of a reply in bytes. It is generous, because another program may have stored
@@ -70,7 +71,7 @@ impl Requests {
             }
             _ => {
                 self.bytes.push(kind);
-                self.bytes.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+                self.bytes.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
                 self.bytes.extend_from_slice(b"\r\n");
             }
         }
@@ -117,8 +118,8 @@ impl Arguments<'_> {
         self
     }
 
-    pub(crate) fn number(&mut self, number: impl itoa::Integer) -> &mut Self {
-        self.arg(itoa::Buffer::new().format(number))
+    pub(crate) fn number(&mut self, number: u64) -> &mut Self {
+        self.arg(number.format_into(&mut NumBuffer::new()))
     }
 }
 
@@ -507,7 +508,7 @@ mod tests {
     fn requests_are_arrays_of_bulk_strings() {
         let mut requests = Requests::default();
         requests.command(2).arg("GET").arg(b"k");
-        requests.command(2).arg("PX").number(1_000_u64);
+        requests.command(2).arg("PX").number(1_000);
         assert_eq!(
             requests.unsent(),
             b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*2\r\n$2\r\nPX\r\n$4\r\n1000\r\n"

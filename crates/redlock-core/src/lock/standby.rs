@@ -14,6 +14,7 @@
 //! [connects later](crate::node::lane::standby_delay) only to a server that is slow to accept
 //! connections.
 
+use std::mem::DropGuard;
 use std::mem::replace;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -136,18 +137,12 @@ fn log_failure(error: &io::Error) {
 /// Runs the standby on the runtime of the caller. If that runtime ends, the next request starts the
 /// standby again.
 fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
-    struct Ends(Arc<Renewer>);
-
-    impl Drop for Ends {
-        fn drop(&mut self) {
-            self.0.standby.is_started.store(false, Ordering::Relaxed);
-        }
-    }
-
-    let ends = Ends(Arc::clone(renewer));
+    let renewer = DropGuard::new(Arc::clone(renewer), |renewer| {
+        renewer.standby.is_started.store(false, Ordering::Relaxed);
+    });
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn(async move {
-            restarted("the standby", || stand_by(&ends.0)).await;
+            restarted("the standby", || stand_by(&renewer)).await;
         });
     }
 }

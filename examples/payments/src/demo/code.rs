@@ -37,8 +37,7 @@ pub(super) async fn show() -> Json<BTreeMap<&'static str, Excerpt>> {
         for (index, line) in source.lines().enumerate() {
             let Some((indent, name)) = line.split_once(BEGIN) else { continue };
             let lines = source.lines().skip(index + 1).take_while(|line| !line.contains(END));
-            let lines: Vec<_> =
-                lines.map(|line| line.strip_prefix(indent).unwrap_or(line)).collect();
+            let lines: Vec<_> = lines.map(|line| line.trim_prefix(indent)).collect();
             excerpts.insert(name, Excerpt { file, line: index + 2, code: lines.join("\n") });
         }
     }

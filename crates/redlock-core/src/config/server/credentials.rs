@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -136,7 +137,9 @@ pub(crate) struct Provider {
 
 impl Provider {
     pub(super) async fn credentials(&self) -> Result<Credentials, String> {
-        let _waits = Waits::begin(&self.waiting);
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _until_returned_or_cancelled =
+            DropGuard::new(&self.waiting, |waiting| _ = waiting.fetch_sub(1, Ordering::Relaxed));
         let answer = caught("the credentials provider", async { (self.call)().await });
         match timeout(PROVIDER_DEADLINE, answer).await {
             Ok(Ok(Ok(credentials))) => Ok(credentials),
@@ -153,21 +156,5 @@ impl Provider {
     /// Whether any call of the provider has not returned yet.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
-    }
-}
-
-/// Counts a call in `Provider::waiting` until the call returns or is cancelled.
-struct Waits<'a>(&'a AtomicUsize);
-
-impl<'a> Waits<'a> {
-    fn begin(waiting: &'a AtomicUsize) -> Self {
-        waiting.fetch_add(1, Ordering::Relaxed);
-        Self(waiting)
-    }
-}
-
-impl Drop for Waits<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }

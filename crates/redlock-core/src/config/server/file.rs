@@ -44,9 +44,15 @@ pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, String> {
 /// Removes the byte-order mark, with which editors on Windows begin a file. The mark would become a
 /// part of the password, or hide the first certificate. Also converts UTF-16, which PowerShell
 /// writes. Other bytes stay as they are, for the reader of the file to refuse.
-pub(super) fn in_utf8(content: Vec<u8>) -> Vec<u8> {
-    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&content);
-    if has_errors { content } else { text.into_owned().into_bytes() }
+#[must_use]
+pub fn in_utf8(content: Vec<u8>) -> Vec<u8> {
+    let text = match &*content {
+        [0xEF, 0xBB, 0xBF, utf_8 @ ..] => return utf_8.to_vec(),
+        [0xFF, 0xFE, utf_16 @ ..] => String::from_utf16le(utf_16),
+        [0xFE, 0xFF, utf_16 @ ..] => String::from_utf16be(utf_16),
+        _ => return content,
+    };
+    text.map_or(content, String::into_bytes)
 }
 
 /// Reads a password, which ends with the first line.

@@ -16,7 +16,7 @@ pub(super) fn checked_host(host: &str) -> Result<String, String> {
         }
         return Ok(address.to_string());
     }
-    let name = host.strip_suffix('.').unwrap_or(host);
+    let name = host.trim_suffix('.');
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.contains(',') {
         let fix =

@@ -171,7 +171,7 @@ impl Server {
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (name, rest) = path.split_at(path.find(['/', '?', '#']).unwrap_or(path.len()));
         let primary = checked_name(name.into())?;
-        let rest = rest.strip_prefix('/').unwrap_or(rest);
+        let rest = rest.trim_prefix('/');
         let url = parse_url(&format!("{scheme}://{login}@primary/{rest}"))?;
         let (of_sentinels, own): (Vec<_>, Vec<_>) =
             parameters(&url)?.into_iter().partition(|(name, _)| name.starts_with("sentinel_"));

@@ -239,7 +239,7 @@ pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>, hint: &st
 /// finds the nearest name, if at most half of the characters differ.
 fn similar(name: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let known: Vec<String> = known.collect();
-    let own = name.strip_prefix("REDLOCK_").unwrap_or(name);
+    let own = name.trim_prefix("REDLOCK_");
     let distance = |known: &&String| strsim::damerau_levenshtein(name, known);
     let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
     let nearest = known.iter().min_by_key(distance);

@@ -1,5 +1,6 @@
 //! What stays in the store if a write fails, is confirmed late, or meets another request's entry.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -354,7 +355,7 @@ async fn a_database_that_refuses_an_attempt_still_returns_the_response_of_a_dupl
 
     let attempt = Attempt::new(fingerprint, 1, u64::MAX);
     let found = store.find_or_begin(&paid, attempt, None).await;
-    assert!(matches!(found, Ok(Begun::Found(Entry::Finished(_)))), "{found:?}");
+    assert_matches!(found, Ok(Begun::Found(Entry::Finished(_))));
     store.find_or_begin(&new, attempt, None).await.unwrap_err();
 }
 

@@ -1,5 +1,6 @@
 //! The round trips of a request and of a call of `Once`, and connections that die before or during one of them.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -171,7 +172,7 @@ async fn check_lost_replies(network: &Network, records: impl RecordStore + Clone
         match records.find_or_begin(&id, attempt, own).await {
             Ok(begun) => {
                 assert!(own.is_some(), "{begun:?}");
-                assert!(matches!(begun, Begun::Found(_)), "{begun:?}");
+                assert_matches!(begun, Begun::Found(_));
             }
             Err(error) => assert!(own.is_none(), "{error}"),
         }
@@ -218,7 +219,7 @@ async fn idle_connections_that_postgresql_has_closed_cost_no_call() {
 
     for token in [Some(FencingToken::new(1)), None] {
         close_a_full_pool().await;
-        assert!(matches!(records.find_or_begin(&id, attempt, token).await.unwrap(), Begun::Stored));
+        assert_matches!(records.find_or_begin(&id, attempt, token).await.unwrap(), Begun::Stored);
         close_a_full_pool().await;
         records.abort(&id, token).await.unwrap();
         close_a_full_pool().await;

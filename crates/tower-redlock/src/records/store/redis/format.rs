@@ -1,6 +1,7 @@
 //! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records)
 //! describes them.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::fmt::{Display, Write};
 use std::mem::take;
@@ -85,7 +86,7 @@ pub(super) fn argument(value: impl Display) -> Argument<'static> {
 }
 
 fn number(number: u64) -> Argument<'static> {
-    itoa::Buffer::new().format(number).as_bytes().to_vec().into()
+    number.format_into(&mut NumBuffer::new()).as_bytes().to_vec().into()
 }
 
 pub(super) fn token(token: Option<FencingToken>) -> Argument<'static> {

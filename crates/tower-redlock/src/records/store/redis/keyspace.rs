@@ -1,5 +1,6 @@
 //! The records under one key prefix, and the calls of `records.lua` on their server.
 
+use core::fmt::NumBuffer;
 use std::collections::BTreeSet;
 use std::io;
 use std::pin::Pin;
@@ -246,13 +247,17 @@ impl Keyspace {
         let now = unix_now();
         let command = |name: &str, script: &str| {
             let Keys { expiry, unfinished, .. } = &self.keys;
-            let mut key_count = itoa::Buffer::new();
-            let mut time = itoa::Buffer::new();
-            let key_count = key_count.format(2 + call.entries.len());
+            let mut key_count = NumBuffer::new();
+            let mut time = NumBuffer::new();
+            let key_count = (2 + call.entries.len()).format_into(&mut key_count);
             let mut words = Vec::with_capacity(8 + call.entries.len() + call.arguments.len());
             words.extend([name, script, key_count, expiry, unfinished].map(str::as_bytes));
             words.extend(call.entries.iter().map(String::as_bytes));
-            words.extend([call.operation.as_bytes(), settings, time.format(now).as_bytes()]);
+            words.extend([
+                call.operation.as_bytes(),
+                settings,
+                now.format_into(&mut time).as_bytes(),
+            ]);
             words.extend(call.arguments.iter().map(|argument| &**argument));
             Command::new(words.iter().copied())
         };

@@ -29,7 +29,7 @@ use crate::token::{Token, label_of};
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The offset of the last byte that `GETRANGE` reads of a value. Longer values can't be tokens.
-const END_OF_TOKEN: usize = 128;
+const END_OF_TOKEN: u64 = 128;
 
 /// The bit that marks a cursor of `scan` as a page number. On a server with entries, `scan` first
 /// reads the entries page by page from the server record, and then continues with the cursors of
