@@ -11,7 +11,7 @@ macro_rules! emit {
         #[cfg(feature = "metrics")]
         {
             metrics::$kind!($name $(, $label => $value)*).$update(amount);
-            metrics_0_25::$kind!($name $(, $label => $value)*).$update(amount);
+            metrics_0_24::$kind!($name $(, $label => $value)*).$update(amount);
         }
         #[cfg(not(feature = "metrics"))]
         let _ = ($(&$value,)* amount);

@@ -14,7 +14,7 @@ use crate::tasks::reporter;
 const UNNAMED: &str = "unnamed";
 
 /// The key of a metric in each version of `metrics`.
-type Keys = (metrics::Key, metrics_0_25::Key);
+type Keys = (metrics::Key, metrics_0_24::Key);
 
 /// Registers a metric with both recorders, and updates it.
 macro_rules! update {
@@ -23,7 +23,7 @@ macro_rules! update {
         let value = $value;
         reporter::record(move || {
             update!(metrics, &keys.0, $register).$update(value);
-            update!(metrics_0_25, &keys.1, $register).$update(value);
+            update!(metrics_0_24, &keys.1, $register).$update(value);
         });
     }};
     ($version:ident, $key:expr, $register:ident) => {{
@@ -117,7 +117,7 @@ impl Metric {
         }
         let key = (
             metrics::Key::from_parts(self.name, &labels),
-            metrics_0_25::Key::from_parts(self.name, &labels),
+            metrics_0_24::Key::from_parts(self.name, &labels),
         );
         KnownKey { value, lock, key, once: OncePerRecorder::default(), next: OnceLock::new() }
     }

@@ -353,7 +353,7 @@ fn add_server_errors(server: &str, kind: &'static str, errors: u64) {
         let labels = [("server", server.to_owned()), ("kind", kind.to_owned())];
         reporter::record(move || {
             metrics::counter!(NAME, &labels).increment(errors);
-            metrics_0_25::counter!(NAME, &labels).increment(errors);
+            metrics_0_24::counter!(NAME, &labels).increment(errors);
         });
     }
     #[cfg(not(feature = "metrics"))]

@@ -24,14 +24,14 @@ impl OncePerRecorder {
     pub fn call(&self, publish: impl FnOnce()) {
         #[cfg(feature = "metrics")]
         {
-            let older = metrics::with_recorder(|recorder| ptr::from_ref(recorder).addr());
-            let newer = metrics_0_25::with_recorder(|recorder| ptr::from_ref(recorder).addr());
-            if self.seen[0].load(Ordering::Relaxed) != older
-                || self.seen[1].load(Ordering::Relaxed) != newer
+            let newer = metrics::with_recorder(|recorder| ptr::from_ref(recorder).addr());
+            let older = metrics_0_24::with_recorder(|recorder| ptr::from_ref(recorder).addr());
+            if self.seen[0].load(Ordering::Relaxed) != newer
+                || self.seen[1].load(Ordering::Relaxed) != older
             {
                 publish();
-                self.seen[0].store(older, Ordering::Relaxed);
-                self.seen[1].store(newer, Ordering::Relaxed);
+                self.seen[0].store(newer, Ordering::Relaxed);
+                self.seen[1].store(older, Ordering::Relaxed);
             }
         }
         #[cfg(not(feature = "metrics"))]
