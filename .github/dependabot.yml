@@ -10,6 +10,19 @@ updates:
         patterns: ["*"]
         update-types: [minor, patch]
 
+  - package-ecosystem: docker
+    directories: [/deploy/docker, /deploy/kubernetes]
+    schedule:
+      interval: weekly
+    ignore:
+      # The image of Rust follows the `rust-version` of the crates.
+      - dependency-name: rust
+
+  - package-ecosystem: docker-compose
+    directory: /deploy/docker
+    schedule:
+      interval: weekly
+
   - package-ecosystem: github-actions
     directory: /
     schedule:

@@ -31,7 +31,7 @@ jobs:
           - stage: ${{ github.event_name == 'pull_request' && 'full' || 'none' }}
     # The tests need Chromium and its driver. This image includes both, and Ubuntu has no packages of
     # them that `.ci/install` could install.
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-26.04
     timeout-minutes: 180
     env:
       # The `rust-version` of the crates. The API listings and the expected compiler messages match the
@@ -91,7 +91,7 @@ jobs:
   # The workflow Release starts after the crates are published, which is too late to find an error.
   program:
     name: the program and its archive on macOS
-    runs-on: macos-15
+    runs-on: macos-26
     timeout-minutes: 45
     env:
       RUSTUP_TOOLCHAIN: stable

@@ -49,7 +49,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999 }
       containers:
         - name: server
-          image: valkey/valkey:8.0
+          image: valkey/valkey:9.1
           command: [valkey-server, /etc/redis/redis.conf]
           ports: [{ name: redis, containerPort: 6379 }]
           resources:
