@@ -30,6 +30,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower_redlock::layer::Hold;
+use tower_redlock::once::{ErrorKind, Once};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, key, serve};
 use tracing::Level;
 
@@ -125,6 +127,7 @@ const PROTOCOLS: [Protocol; 2] = [Protocol::Http1, Protocol::Http2];
 
 struct Server {
     connections: mpsc::UnboundedSender<DuplexStream>,
+    redlock: Redlock,
     stop: CancellationToken,
     running: JoinHandle<io::Result<()>>,
 }
@@ -138,12 +141,13 @@ impl Server {
         let redlock = Redlock::in_memory();
         let stop = CancellationToken::new();
         let (connections, accepted) = mpsc::unbounded_channel();
-        let mut server = serve(Connections(accepted), app(&redlock, &stop), redlock).grace(grace);
+        let app = app(&redlock, &stop);
+        let mut server = serve(Connections(accepted), app, redlock.clone()).grace(grace);
         if let Some(wait) = max_request_wait {
             server = server.max_request_wait(wait);
         }
         let server = server.with_graceful_shutdown(stop.clone().cancelled_owned());
-        Self { connections, stop, running: tokio::spawn(server.into_future()) }
+        Self { connections, redlock, stop, running: tokio::spawn(server.into_future()) }
     }
 
     fn open(&self) -> DuplexStream {
@@ -479,6 +483,32 @@ async fn another_endless_response_and_a_client_that_reads_nothing_get_the_grace_
         }
     }
     assert_eq!(log.lines("still waiting for").len(), 4, "{}", log.text());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_reads_nothing_does_not_keep_a_worker_charging_until_the_end_of_grace() {
+    own_process!();
+    for protocol in PROTOCOLS {
+        let server = Server::with_limits(None, 20 * SECOND);
+        let invoices = Once::new("invoices", server.redlock.clone(), MemoryRecords::new(), HANG);
+        let mut client = server.connect(protocol).await;
+        let _unread = client.send(page("/file")).await;
+        let charge = async |_| {
+            sleep(3 * SECOND).await;
+            Ok(())
+        };
+        let worker = async {
+            for invoice in 0.. {
+                invoices.run(invoice, charge).await?;
+            }
+            Ok::<(), tower_redlock::once::Error>(())
+        };
+
+        let (took, stopped) = tokio::join!(server.shut_down(), worker);
+
+        assert_eq!(stopped.unwrap_err().kind(), ErrorKind::Stopping, "{protocol:?}");
+        assert_lasted(took, 20 * SECOND, protocol);
+    }
 }
 
 #[tokio::test(start_paused = true)]
