@@ -66,7 +66,8 @@ impl Name {
         match self {
             Self::Id(_) | Self::Reference(_) => NOT_A_KEY,
             Self::Call(_) => {
-                "Spell the name and the key exactly as the program passes them to `Once`"
+                "A call has none after `settle --not-done`, or after its record has expired. \
+                 Spell the name and the key exactly as the program passes them to `Once`"
             }
         }
     }

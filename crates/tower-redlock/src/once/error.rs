@@ -77,7 +77,8 @@ pub enum ErrorKind {
     /// [settled the record](super#unknown-outcomes), so move the message to a dead-letter queue.
     OutcomeUnknown,
     /// The work was done before, but the store has no [usable value](super#stored-values). Log the
-    /// error, and acknowledge the message.
+    /// error, and acknowledge the message. Do not mark an invoice as paid for this error, because the
+    /// work may have ended with a declined card.
     AlreadyDone,
     /// The name of the `Once` or the key is empty. A retry fails in the same way, so move the message
     /// to a dead-letter queue.

@@ -85,10 +85,14 @@
 //!
 //! - With [`rerun_after`](Once::rerun_after), a later call runs the work again, and the work looks up
 //!   what the earlier run has done.
-//! - An operator searches the provider for the [`reference`](Context::reference), and stores the
-//!   result with `redlock records settle`. `redlock records list` shows the name and the key of each
-//!   unfinished record. After `--not-done`, the next call runs the work. After `--done`, calls get
-//!   [`AlreadyDone`](ErrorKind::AlreadyDone). In both cases, send the message to the queue again.
+//! - An operator searches the provider for the [`reference`](Context::reference), corrects your own
+//!   tables, and stores the result with `redlock records settle`. After `--not-done`, the next call
+//!   runs the work. After `--done`, calls get [`AlreadyDone`](ErrorKind::AlreadyDone). In both cases,
+//!   send the message to the queue again.
+//!
+//! `redlock records list` shows the name and the key of each unfinished record as its
+//! [`Label`](crate::records::Label). A label is truncated and escaped, so settle a record with a long or
+//! unusual key by its id.
 //!
 //! After a crash, the record has only the start of its run, and the charge may have come as late as the
 //! end of the [`timeout`](Once::timeout). So add the timeout to the `--older-than` of
