@@ -137,11 +137,11 @@ impl<'s> Call<'s> {
             if let Some(earlier) = earlier {
                 let until_rerun = settings.until_rerun(&earlier);
                 if until_rerun != Some(Duration::ZERO) {
-                    return Err(TooEarly {
+                    return Err(Box::new(TooEarly {
                         earlier,
                         until_rerun,
                         has_crashed: interrupted != Some(earlier),
-                    });
+                    }));
                 }
             }
             plan = Plan::new(earlier, label);
@@ -160,7 +160,8 @@ impl<'s> Call<'s> {
                 }
             }
             Start::Replay(finished) => Ok(Started::Replay(id, finished)),
-            Start::Interrupted(TooEarly { earlier, until_rerun, has_crashed }) => {
+            Start::Interrupted(too_early) => {
+                let TooEarly { earlier, until_rerun, has_crashed } = *too_early;
                 // Store the estimated end of a crashed run. Otherwise each call would estimate it
                 // again, and the delay would begin only with the end of the run's timeout.
                 if has_crashed && until_rerun.is_some() {

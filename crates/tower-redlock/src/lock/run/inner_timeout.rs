@@ -77,6 +77,6 @@ fn keep_keys(request: &RequestState) {
         key = about.keys(),
         "a timeout inside of the lock layer may have cancelled a handler, so its keys stay locked \
          for one TTL; place timeouts outside of the layer, and set `Disconnect::Cancel` on a long \
-         poll that answers 408 or 504 itself"
+         poll that only reads, and answers 408 or 504 itself"
     );
 }

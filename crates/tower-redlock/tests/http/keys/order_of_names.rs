@@ -64,7 +64,8 @@ async fn status_while_busy(
     request: impl Future<Output = axum::response::Response>,
 ) -> StatusCode {
     let busy = Key::hashed(busy);
-    let busy = tenant.map_or(busy.clone(), |tenant| key::of_tenant(&Key::hashed(tenant), &busy));
+    let busy =
+        tenant.map_or_else(|| busy.clone(), |tenant| key::of_tenant(&Key::hashed(tenant), &busy));
     let guard = redlock.lock(busy).await.unwrap();
     let release = async {
         sleep(SECOND).await;

@@ -31,9 +31,9 @@ impl Observer for Distant {
 /// Where a call is when it is dropped.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Stage {
-    BeforeWork,
-    InWork,
-    AfterWork,
+    Starting,
+    Working,
+    Saving,
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,11 +49,11 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             let store = Arc::new(Observed { store: Store::default(), observer: Distant });
             let invoices = invoices(&redlock, &store);
             let invoices = if reruns { invoices.rerun_after(DAY) } else { invoices };
-            let mut stage = Stage::BeforeWork;
+            let mut stage = Stage::Starting;
             let call = invoices.run(1, async |_| {
-                stage = Stage::InWork;
+                stage = Stage::Working;
                 sleep(STEP).await;
-                stage = Stage::AfterWork;
+                stage = Stage::Saving;
                 Ok("first".to_owned())
             });
 
@@ -61,16 +61,16 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             let next = invoices.run(1, async |_| Ok("second".to_owned())).await;
 
             let expected = match stage {
-                Stage::BeforeWork => Ok("second"),
-                Stage::InWork => Err(ErrorKind::OutcomeUnknown),
-                Stage::AfterWork => Ok("first"),
+                Stage::Starting => Ok("second"),
+                Stage::Working => Err(ErrorKind::OutcomeUnknown),
+                Stage::Saving => Ok("first"),
             };
             let next = next.as_deref().map_err(|error| error.kind());
             assert_eq!(next, expected, "{safety:?}, dropped after {millis} ms");
             seen.push(stage);
         }
         seen.dedup();
-        assert_eq!(seen, [Stage::BeforeWork, Stage::InWork, Stage::AfterWork], "{safety:?}");
+        assert_eq!(seen, [Stage::Starting, Stage::Working, Stage::Saving], "{safety:?}");
     }
 }
 

@@ -80,11 +80,12 @@ impl Run {
         self.database_answers.cancel();
         self.alive.close();
         self.alive.wait().await;
+        let keeps_key = redlock.inspect(self.key("a")).await.unwrap().held;
         Outcome {
             has_begun: self.begun.is_cancelled(),
             has_finished: self.finished.is_cancelled(),
             has_stored_half: self.stored.lock().iter().any(|body| *body != PARTS.concat()),
-            keeps_key: redlock.inspect(self.key("a")).await.unwrap().held,
+            keeps_key,
         }
     }
 
