@@ -59,8 +59,9 @@ async fn work(settings: Settings) -> Result<(), BoxError> {
         .timeout(Duration::from_secs(60))
         .wait(Duration::from_secs(1)); // if another worker has the invoice, go on to the next one
     // With the default `wait`, the other workers wait for the job, and take it over after a crash.
+    // A rerun without a delay is safe only because the job may be repeated.
     let renewals =
-        Once::new("renewals", redlock.clone(), records, Duration::MAX).rerun_after(Duration::ZERO); // only safe because the job may be repeated
+        Once::new("renewals", redlock.clone(), records, Duration::MAX).rerun_after(Duration::ZERO);
 
     let signal = tower_redlock::stop_signal()?;
     let stopping = CancellationToken::new();

@@ -222,7 +222,8 @@ async fn the_elapsed_error_of_tower_or_tokio_keeps_the_key() {
 async fn a_timeout_keeps_the_keys_of_outer_layers_that_never_see_its_response() {
     let cluster = Cluster::new(1);
     let redlock = cluster.redlock();
-    let (outer, inner) = (|| lock(&redlock, "outer"), || lock(&redlock, "inner"));
+    let outer = || lock(&redlock, "outer");
+    let inner = || lock(&redlock, "inner");
     let hides_status = map_response(async |_: Response| StatusCode::INTERNAL_SERVER_ERROR);
 
     let route: MethodRouter = hangs().layer((inner(), answers_after(1, 504)));

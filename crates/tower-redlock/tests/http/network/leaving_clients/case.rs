@@ -120,7 +120,8 @@ impl Case {
                 for moment in [BeforeBody, WithinBody, AfterBody, DuringResponse] {
                     for handler in [ReadsWhole, ReadsInLoop, NeverReads, WritesTwice, Streams] {
                         for outer in [Outer::Nothing, Outer::BodyLimit, Outer::Transaction] {
-                            let (timeout, has_length) = (Timeout::Outside, false);
+                            let timeout = Timeout::Outside;
+                            let has_length = false;
                             let case = Self {
                                 protocol,
                                 leave,
