@@ -120,25 +120,22 @@ impl SystemClock {
 }
 
 impl Clock for SystemClock {
-    #[cfg(target_os = "linux")]
     fn now(&self) -> Moment {
-        self.steps.moment(linux::realtime, linux::boottime)
-    }
-
-    /// Reads `CLOCK_MONOTONIC`, which on Apple's systems keeps running while the machine is
-    /// suspended. `Instant` stops during that time.
-    #[cfg(target_vendor = "apple")]
-    fn now(&self) -> Moment {
-        use rustix::time::{ClockId, clock_gettime};
-        Moment(Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default())
-    }
-
-    #[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
-    fn now(&self) -> Moment {
-        use std::sync::OnceLock;
-        use std::time::Instant;
-        static ORIGIN: OnceLock<Instant> = OnceLock::new();
-        Moment(ORIGIN.get_or_init(Instant::now).elapsed())
+        cfg_select! {
+            target_os = "linux" => self.steps.moment(linux::realtime, linux::boottime),
+            // On Apple's systems, `CLOCK_MONOTONIC` keeps running while the machine is suspended.
+            // `Instant` stops during that time.
+            target_vendor = "apple" => {
+                use rustix::time::{ClockId, clock_gettime};
+                Moment(Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default())
+            }
+            _ => {
+                use std::sync::OnceLock;
+                use std::time::Instant;
+                static ORIGIN: OnceLock<Instant> = OnceLock::new();
+                Moment(ORIGIN.get_or_init(Instant::now).elapsed())
+            }
+        }
     }
 }
 

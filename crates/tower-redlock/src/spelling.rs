@@ -77,6 +77,8 @@ fn credentials(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use http::Request;
 
     use super::*;
@@ -111,6 +113,6 @@ mod tests {
         let text = HeaderValue::from_bytes("ü".as_bytes()).unwrap();
         let request = Request::post("/").header("authorization", "Bearer t").header("a", text);
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        assert!(matches!(usual(&parts), Cow::Borrowed(_)));
+        assert_matches!(usual(&parts), Cow::Borrowed(_));
     }
 }

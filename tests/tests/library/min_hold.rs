@@ -4,6 +4,7 @@
 //! therefore shows that the next lock is acquired no sooner than `min_hold` after the request for
 //! the first one.
 
+use std::assert_matches;
 use std::future::IntoFuture;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -252,6 +253,6 @@ async fn a_job_that_a_stopping_process_refuses_is_logged_by_its_name_and_a_taken
     redlock.finish_jobs().await;
     assert!(job("tuesday").await.unwrap_err().is_closed());
     let lines = log.lines("scheduled job");
-    assert!(matches!(&*lines, [line] if line.contains("name=\"report\"")), "{}", log.text());
+    assert_matches!(&*lines, [line] if line.contains("name=\"report\""), "{}", log.text());
     assert!(!log.text().contains("tuesday"), "{}", log.text());
 }

@@ -1,5 +1,6 @@
 //! A `--min-hold` that outlives its schedule or its release.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlock_tests::{Fleet, HANG, eventually};
@@ -174,7 +175,7 @@ async fn ls_prints_long_times_in_hours_or_days_and_its_json_in_milliseconds() {
     let listed = answered(|| redlock(&fleet, &["ls"])).await.stdout;
     let times = listed.lines().filter_map(|line| line.strip_suffix(" left")?.rsplit(' ').next());
     let times: Vec<_> = times.collect();
-    assert!(matches!(*times, [short, "2.0h", "23.0h", "2.5d"] if short.ends_with('s')), "{listed}");
+    assert_matches!(*times, [short, "2.0h", "23.0h", "2.5d"] if short.ends_with('s'), "{listed}");
 
     let json = answered(|| redlock(&fleet, &["ls", "--json"])).await.json();
     assert!(json["locks"][1]["free_in_ms"].as_u64() > Some(3_600_000), "{json}");

@@ -15,15 +15,9 @@ pub const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 pub(crate) const MAX_LEN: usize = 255;
 
 /// Formats the name of a header for error messages.
-pub(crate) struct Named<'n>(pub(crate) &'n HeaderName);
-
-impl fmt::Display for Named<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            name if *name == HEADER => f.write_str("`Idempotency-Key`"),
-            name => write!(f, "`{name}`"),
-        }
-    }
+pub(crate) fn display_name(name: &HeaderName) -> impl fmt::Display {
+    let name = if *name == HEADER { "Idempotency-Key" } else { name.as_str() };
+    fmt::from_fn(move |f| write!(f, "`{name}`"))
 }
 
 /// Returns the `Idempotency-Key` of a request without its quotes, or `None` if the header is
@@ -57,7 +51,7 @@ pub(crate) fn in_header(parts: &Parts, name: &HeaderName) -> Result<Option<Strin
         (None, _) => return Ok(None),
         (Some(value), None) => value.to_str().ok().and_then(unquoted),
         (Some(_), Some(_)) => {
-            return Err(format!("the header {} was sent more than once", Named(name)).into());
+            return Err(format!("the header {} was sent more than once", display_name(name)).into());
         }
     };
     match value {
@@ -67,7 +61,7 @@ pub(crate) fn in_header(parts: &Parts, name: &HeaderName) -> Result<Option<Strin
                 "{} must be 1 to {MAX_LEN} visible ASCII characters; if it has a space, a comma, a \
                  double quote or a backslash, put it in double quotes, and escape the last two with \
                  a backslash",
-                Named(name)
+                display_name(name)
             );
             Err(detail.into())
         }

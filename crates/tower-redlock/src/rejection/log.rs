@@ -118,19 +118,11 @@ impl<'k> About<'k> {
     }
 
     pub(crate) fn keys(self) -> Option<impl tracing::Value + 'k> {
-        (!self.keys.is_empty()).then(|| tracing::field::display(LoggedKeys(self.keys)))
-    }
-}
-
-/// Formats keys for the log, separated by spaces.
-struct LoggedKeys<'k>(&'k [Key]);
-
-impl fmt::Display for LoggedKeys<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, key) in self.0.iter().enumerate() {
-            let space = if index == 0 { "" } else { " " };
-            write!(f, "{space}{}", key.as_bytes().escape_ascii())?;
-        }
-        Ok(())
+        let (first, others) = self.keys.split_first()?;
+        let separated_by_spaces = fmt::from_fn(move |f| {
+            write!(f, "{}", first.as_bytes().escape_ascii())?;
+            others.iter().try_for_each(|key| write!(f, " {}", key.as_bytes().escape_ascii()))
+        });
+        Some(tracing::field::display(separated_by_spaces))
     }
 }

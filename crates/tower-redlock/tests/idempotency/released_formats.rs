@@ -3,6 +3,7 @@
 //! Each request of the samples is `POST /pay` with the body `amount=5`, from the member `ann`
 //! unless it is that of a guest.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -222,7 +223,7 @@ async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
         assert_eq!(pay(&adding, &finished, &[BOB, credentials]).await, Handled(None));
         assert_eq!(pay(&adding, &interrupted, &[BOB, credentials]).await, Handled(None));
         let retry = pay(&finishing, &interrupted, &[ANN, credentials]).await;
-        assert!(matches!(retry, Handled(Some(_))), "{interrupted}: {retry:?}");
+        assert_matches!(retry, Handled(Some(_)), "{interrupted}: {retry:?}");
     }
 
     let finished = "adding-jwt-finished";

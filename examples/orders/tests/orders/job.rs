@@ -1,5 +1,6 @@
 //! The schedule and the log of the job, in virtual time.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -207,7 +208,7 @@ async fn a_pass_that_loses_its_lock_logs_an_error() {
     sleep(MINUTE).await;
 
     let errors = log.lines("the job for open payments has failed");
-    assert!(matches!(&errors[..], [error] if error.contains("the lock was lost")), "{errors:?}");
+    assert_matches!(&errors[..], [error] if error.contains("the lock was lost"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -265,7 +266,7 @@ async fn the_job_warns_of_a_payment_that_is_open_for_an_hour() {
 
     sleep(7 * MINUTE).await;
     let warnings = log.lines("stays open");
-    assert!(matches!(warnings.len(), 1 | 2), "one for each pass: {warnings:?}");
+    assert_matches!(warnings.len(), 1 | 2, "one for each pass: {warnings:?}");
     assert!(warnings.iter().all(|warning| warning.contains("order=1")), "{warnings:?}");
 }
 

@@ -1,6 +1,7 @@
 //! A task that waits for a lock of another process is notified when the key is free. It also polls
 //! occasionally.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -177,7 +178,7 @@ async fn a_waiter_tries_again_if_the_key_has_vanished_during_its_attempt() {
 
             let locked = timeout(HANG, wait(&redlock)).await;
 
-            assert!(matches!(locked, Ok(Ok(Ok(_)))), "{keys:?}, {safety:?}: {locked:?}");
+            assert_matches!(locked, Ok(Ok(Ok(_))), "{keys:?}, {safety:?}: {locked:?}");
         }
     }
 }

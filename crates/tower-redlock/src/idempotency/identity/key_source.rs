@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::json::Json;
 use crate::key::KeyRejection;
-use crate::key::idempotency_key::{HEADER, MAX_LEN, Named, in_header};
+use crate::key::idempotency_key::{HEADER, MAX_LEN, display_name, in_header};
 
 /// The number of bytes of a `Content-Encoding` that a warning quotes.
 const MAX_QUOTE: usize = 32;
@@ -156,7 +156,7 @@ impl Default for KeySource {
 impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Header(name) => Named(name).fmt(f),
+            Self::Header(name) => display_name(name).fmt(f),
             Self::Field(_, name, _) | Self::Request(name, _) => f.write_str(name),
         }
     }

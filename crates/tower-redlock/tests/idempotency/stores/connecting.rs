@@ -1,5 +1,6 @@
 //! The drivers and the pool of `SqlRecords::connect`, and PostgreSQL when it accepts no connection.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -40,7 +41,7 @@ async fn a_url_with_another_scheme_is_told_the_schemes_that_work() {
     ] {
         let error = SqlRecords::connect(url).await.unwrap_err();
 
-        assert!(matches!(error, sqlx::Error::Configuration(_)), "{url}: {error}");
+        assert_matches!(error, sqlx::Error::Configuration(_), "{url}: {error}");
         let text = format!("{error} {error:?}");
         assert!(text.contains("postgres://") && text.contains("sqlite://"), "{url}: {text}");
         assert!(!text.contains("feature") && !text.contains("s3cret"), "{url}: {text}");

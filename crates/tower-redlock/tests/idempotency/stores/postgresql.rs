@@ -1,5 +1,6 @@
 //! PostgreSQL after a failover, with strict isolation, and behind a pooler.
 
+use std::assert_matches;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -330,7 +331,7 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
     let shared = records(&url("billing,public")).await;
     assert!(is_replayed(&send(&work.app(once(&shared)), keyed("k"), "").await));
     let names_both = |line: &String| line.contains("public") && line.contains("billing");
-    assert!(matches!(&*warnings(), [line] if names_both(line)), "{}", log.text());
+    assert_matches!(&*warnings(), [line] if names_both(line), "{}", log.text());
     // A migration of the application may have given the index another name.
     let _ = server.run("ALTER INDEX public.idempotency_records_unfinished RENAME TO unfinished");
     SqlRecords::from_pool(connect(&url("billing,public")).await).create_table().await.unwrap();

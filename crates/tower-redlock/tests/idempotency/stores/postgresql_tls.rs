@@ -1,5 +1,6 @@
 //! TLS to PostgreSQL: which servers the store accepts, and what its errors advise.
 
+use std::assert_matches;
 use std::env;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -281,7 +282,7 @@ async fn ssl_true_refuses_a_server_without_tls_unless_the_url_has_a_mode() {
     for parameters in ["ssl=true", "ssl=True", "ssl=1", "ssl=require", "ssl"] {
         let error = SqlRecords::connect(&format!("{url}&{parameters}")).await.unwrap_err();
 
-        assert!(matches!(error, sqlx::Error::Tls(_)), "{parameters}: {error}");
+        assert_matches!(error, sqlx::Error::Tls(_), "{parameters}: {error}");
     }
 
     for parameters in ["ssl=false", "ssl=0", "ssl=true&sslmode=disable", "sslrootcert="] {

@@ -232,6 +232,8 @@ impl Dataset {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::clock::{Clock, Moment};
     use crate::config::Config;
@@ -465,7 +467,7 @@ mod tests {
 
         server.parameters = parameters(0, 5 * TTL);
         server.parameters.note_requested_ttl(5 * TTL);
-        assert!(matches!(server.state(Op::ReadState), State::Voting(_)));
+        assert_matches!(server.state(Op::ReadState), State::Voting(_));
 
         let longest = Duration::from_millis(server.parameters.quarantine_ms);
         server.parameters = parameters(0, TTL);
