@@ -25,7 +25,7 @@ pub use testkit::{
     Monitor, Optional, PgBouncer, Postgres, PostgresAddress, ProbeResult, Proxy, RedisCluster,
     RedisServer, Reply, Sentinels, ServerOptions, SlowClock, StartError, all_answer, all_vote,
     assert_printed, clean_command, crowd_out_locks, eventually, free_port, frozen, guarded_config,
-    in_long_steps_with, in_step_with, keep_entries, lock_server, needs, plain_config, provision,
+    in_long_steps_with, in_step_with, keep_copies, lock_server, needs, plain_config, provision,
 };
 pub use verify::checker::{
     Acquisition, CounterResets, Event, Fence, History, Hold, Ledger, Overlap, Stamp, TokenConflict,

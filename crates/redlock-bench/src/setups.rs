@@ -1,7 +1,7 @@
 //! The default mode on a cluster, on a server with a memory limit and on one that has evicted keys,
 //! compared with one server without a limit.
 
-use redlock_tests::{Fleet, RedisCluster, RedisServer, keep_entries};
+use redlock_tests::{Fleet, RedisCluster, RedisServer, keep_copies};
 
 use crate::contender::{Contender, Library};
 use crate::goal::Bound::AtLeast;
@@ -47,7 +47,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
         if *name == HAS_EVICTED
             && let Contender::Ours(redlock) = &contender
         {
-            keep_entries(&evicted, redlock).await;
+            keep_copies(&evicted, redlock).await;
         }
         warm_up(servers.iter().copied(), &contender).await?;
         contenders.push(contender);

@@ -59,7 +59,7 @@ impl Token {
     /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the
     /// token's last six digits, so that `unlock` and `adopt` can find it. The token keeps the form
     /// `label:<32 hex digits>`, which version 0.3.0 reads during a rolling deployment.
-    pub(crate) fn naming_slot_of(self, key: &[u8]) -> Self {
+    pub(crate) fn with_slot_mark(self, key: &[u8]) -> Self {
         let is_digit = |byte: &&u8| byte.is_ascii_digit();
         let (rest, number) =
             key.split_at(key.len() - key.iter().rev().take_while(is_digit).count());
@@ -72,20 +72,20 @@ impl Token {
 
     /// Marks the token as the token of a writer. Readers that see this mark take no free slots, so
     /// that the writer gets them.
-    pub(crate) fn of_writer(self) -> Self {
+    pub(crate) fn with_writer_mark(self) -> Self {
         self.ending_in(WRITER_MARK)
     }
 
     /// Marks the token as one that is stored under a key and its alias. A lock of version 0.3.0 has
     /// only one of the two keys, so the mark tells a missing key from a lost one.
-    pub(crate) fn of_alias(self) -> Self {
+    pub(crate) fn with_alias_mark(self) -> Self {
         let label = self.label();
         let kept = self.0.get(label.len() + 1 + ALIAS_MARK.len()..).unwrap_or_default();
         Self(format!("{label}:{ALIAS_MARK}{kept}").into())
     }
 
     /// Whether the token has the mark of an alias. One random token in a million has it by chance.
-    pub(crate) fn is_of_alias(&self) -> bool {
+    pub(crate) fn has_alias_mark(&self) -> bool {
         self.0.split_once(':').is_some_and(|(_, digits)| digits.starts_with(ALIAS_MARK))
     }
 
@@ -129,9 +129,9 @@ pub(crate) fn label_of(raw: &[u8]) -> Option<&str> {
     (is_random && is_label(label)).then_some(label)
 }
 
-/// Whether the value of a key has the [mark of a writer](Token::of_writer). The result is only a
+/// Whether the value of a key has the [mark of a writer](Token::with_writer_mark). The result is only a
 /// hint, because a random token can end in that mark by chance.
-pub(crate) fn is_of_writer(raw: &[u8]) -> bool {
+pub(crate) fn has_writer_mark(raw: &[u8]) -> bool {
     raw.ends_with(WRITER_MARK.as_bytes())
 }
 
@@ -213,13 +213,13 @@ mod tests {
         let token: Token = "web:00112233445566778899aabbccddeeff".parse().unwrap();
 
         for (key, slot) in [("k#0", "0"), ("k#999", "999"), ("k#1#r12", "r12")] {
-            let named = token.clone().naming_slot_of(key.as_bytes());
+            let named = token.clone().with_slot_mark(key.as_bytes());
             assert_eq!(named.label(), "web");
             assert_eq!(named.slot().as_deref(), Some(slot));
         }
 
         for key in ["k", "7", "k#", "k#r", "k#w", "k#1000", "order:r7"] {
-            assert_eq!(token.clone().naming_slot_of(key.as_bytes()), token, "{key}");
+            assert_eq!(token.clone().with_slot_mark(key.as_bytes()), token, "{key}");
         }
         assert_eq!(token.slot(), None);
         assert_eq!("a".parse::<Token>().unwrap().slot(), None);

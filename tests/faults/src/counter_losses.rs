@@ -102,7 +102,7 @@ impl CounterLosses {
     /// Call it after a fault that began at `from`, and may have put a server into quarantine
     /// without a loss of its counters. The server may have opened once in each `quarantine` of that
     /// time, and processes then report the clock again if it has set the counters before.
-    pub(crate) fn has_reopened(&self, server: usize, from: Stamp, quarantine: Duration) {
+    pub(crate) fn votes_again(&self, server: usize, from: Stamp, quarantine: Duration) {
         let to = Stamp::now();
         let times = 1 + to.since(from).div_duration_f64(quarantine) as usize;
         self.servers[server].lock().losses.extend(std::iter::repeat_n((from, to), times));

@@ -72,10 +72,10 @@ pub(crate) async fn lock(
     let mut running: Vec<_> = holders.collect();
     running.push(tokio::spawn(holder(tasks).lead(stop.subscribe())));
     let options = &job.options;
-    let has_entries =
+    let has_copies =
         options.full_cache.is_some() && [options.guard, options.eviction_check] == [Switch::On; 2];
-    if has_entries && options.may_leave_locks() {
-        running.push(tokio::spawn(holder(tasks + 1).leave_entries(stop.subscribe())));
+    if has_copies && options.may_leave_locks() {
+        running.push(tokio::spawn(holder(tasks + 1).leave_copies(stop.subscribe())));
     }
     let mut tally = Tally::default();
     let mut unadopted = Vec::new();
@@ -208,7 +208,7 @@ impl Holder {
     }
 
     /// Leaves entries that no release removes, and that fill a server unless they are swept.
-    async fn leave_entries(mut self, stop: watch::Receiver<bool>) -> Self {
+    async fn leave_copies(mut self, stop: watch::Receiver<bool>) -> Self {
         while !*stop.borrow() {
             let key = format!("{:0LEFT_KEY_BYTES$}", self.random.u64(..));
             if let Ok(guard) = self.redlock.try_lock(key).renew(false).label(ABANDONED).await {

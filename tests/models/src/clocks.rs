@@ -60,7 +60,7 @@ pub enum Step {
     /// The server loses its counter.
     Lose,
     /// The process opens the server.
-    Open,
+    EndQuarantine,
 }
 
 impl Protocol for Clocks {
@@ -82,7 +82,7 @@ impl Protocol for Clocks {
         });
         let Some((read, error)) = state.estimate else { return };
         match state.quarantine {
-            Some(begun) if read >= begun + QUARANTINE => steps.push(Step::Open),
+            Some(begun) if read >= begun + QUARANTINE => steps.push(Step::EndQuarantine),
             Some(_) => {}
             None if state.now + error + LEAD > state.counter => steps.push(Step::Lock),
             None => {}
@@ -113,7 +113,7 @@ impl Protocol for Clocks {
                 state.quarantine = Some(state.now);
                 state.has_lost = true;
             }
-            Step::Open => {
+            Step::EndQuarantine => {
                 state.quarantine = None;
                 state.counter = estimate;
             }
@@ -138,7 +138,9 @@ impl Protocol for Clocks {
             Step::Read => "the process reads the reply".into(),
             Step::Lock => format!("the process gets the token {}", self.take(before, step).counter),
             Step::Lose => "the server loses its counter".into(),
-            Step::Open => format!("the server opens at {}", self.take(before, step).counter),
+            Step::EndQuarantine => {
+                format!("the server opens at {}", self.take(before, step).counter)
+            }
         }
     }
 }

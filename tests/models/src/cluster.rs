@@ -72,7 +72,7 @@ struct Node {
     /// It takes itself for the owner, and accepts writes.
     serves: bool,
     /// It has the mark that processes leave before they lock a key.
-    is_marked: bool,
+    has_canary: bool,
     /// The rest of the life of the key.
     key: u8,
     /// The key has the token of [`RENEWER`].
@@ -191,7 +191,7 @@ impl Protocol for Cluster {
             changes: 0,
             is_migrating: false,
             nodes: [
-                Node { serves: true, is_marked: true, record, ..Node::default() },
+                Node { serves: true, has_canary: true, record, ..Node::default() },
                 Node::default(),
             ],
             processes: [Process::default(); 2],
@@ -279,7 +279,7 @@ impl Protocol for Cluster {
                 let is_renewable = if source.key > 0 { source } else { target }.is_renewable;
                 next.nodes[other] =
                     Node { serves: true, key, is_renewable, record: None, ..target };
-                next.nodes[owner] = Node { is_marked: source.is_marked, ..Node::default() };
+                next.nodes[owner] = Node { has_canary: source.has_canary, ..Node::default() };
             }
             Step::Ask(process) => {
                 let node = owner;
@@ -297,11 +297,11 @@ impl Protocol for Cluster {
                 next.processes[process].connection =
                     (!is_outdated).then_some(Connection { has_shaken_hands: true, ..connection });
                 if !is_outdated && !node.record.is_some_and(|record| self.fits(record, epoch)) {
-                    let is_dated = self.is(Mutant::NewOwnerDated) && !node.is_marked;
+                    let is_dated = self.is(Mutant::NewOwnerDated) && !node.has_canary;
                     let left = if is_dated { 0 } else { TTL + LEAVING };
                     node.record = Some(Record { epoch, left });
                 }
-                node.is_marked = true;
+                node.has_canary = true;
             }
             Step::Lock(process) => {
                 let node = self.granting_node(state, state.connection(process));
@@ -332,7 +332,7 @@ impl Protocol for Cluster {
         let [first, second] = state.nodes;
         let has_record = |left| first.record == Some(Record { epoch: 1 + CHANGES, left });
         if self.renews {
-            has_record(TTL + LEAVING - 1) && first.key == TTL && !second.is_marked
+            has_record(TTL + LEAVING - 1) && first.key == TTL && !second.has_canary
         } else {
             has_record(0) && first.key > 0 && second.serves
         }

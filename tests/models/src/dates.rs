@@ -12,7 +12,7 @@
 //! does not change in the moment in which a single server of the group has opened. An attempt could
 //! have the vote of the previous server then, and no other server would show it. All locks last
 //! longer than the run, so a quarantine without dates has no end here. The first contact with a
-//! server is one step, and [`marks`](super::marks) has its parts.
+//! server is one step, and [`canary`](super::canary) has its parts.
 
 use std::fmt;
 
@@ -21,7 +21,7 @@ use super::mutant::Mutant;
 use super::search::Protocol;
 
 /// The openers, and the attempts to lock the key.
-const OPENERS: usize = 2;
+const SUPERVISORS: usize = 2;
 const ATTEMPTS: usize = 2;
 
 /// The protocol, and the limits of the search.
@@ -45,16 +45,16 @@ struct Server {
     number: u8,
     /// The server lost its data before any lock began.
     is_dated: bool,
-    is_open: bool,
+    is_voting: bool,
     /// The attempt whose token is under the key.
     holder: Option<usize>,
     /// The attempts that have its vote.
     granted: [bool; ATTEMPTS],
-    openers: [Opener; OPENERS],
+    supervisors: [Supervisor; SUPERVISORS],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Opener {
+struct Supervisor {
     /// The number of the quarantine to end.
     noted: Option<u8>,
     /// Whether the server was in quarantine with a date.
@@ -77,28 +77,28 @@ pub enum Step {
     /// An opener notes the number of a quarantine.
     Note {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// An opener reads whether a server is in quarantine with a date.
     Read {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// The command of an opener ends a quarantine.
-    Open {
+    EndQuarantine {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// An opener begins again.
     Restart {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
     },
     /// A server sets the key.
     Vote {
@@ -119,39 +119,39 @@ impl Protocol for Dates {
     }
 
     fn steps(&self, state: &State, steps: &mut Vec<Step>) {
-        for opener in 0..OPENERS {
-            let seen = || state.servers.iter().map(|server| server.openers[opener]);
-            if seen().any(|seen| seen != Opener::default()) {
-                steps.push(Step::Restart { opener });
+        for supervisor in 0..SUPERVISORS {
+            let seen = || state.servers.iter().map(|server| server.supervisors[supervisor]);
+            if seen().any(|seen| seen != Supervisor::default()) {
+                steps.push(Step::Restart { supervisor });
             }
             let has_read = seen().any(|seen| seen.read.is_some());
             for (server, here) in state.servers.iter().enumerate() {
-                let mine = here.openers[opener];
+                let mine = here.supervisors[supervisor];
                 let may_note = !has_read || self.mutant == Some(Mutant::DatesFirst);
-                if !here.is_open && mine.noted.is_none() && may_note {
-                    steps.push(Step::Note { opener, server });
+                if !here.is_voting && mine.noted.is_none() && may_note {
+                    steps.push(Step::Note { supervisor, server });
                 }
                 if mine.read.is_none() {
-                    steps.push(Step::Read { opener, server });
+                    steps.push(Step::Read { supervisor, server });
                 }
                 let has_date = match self.mutant {
                     Some(Mutant::DatedAlone) => mine.read == Some(true),
                     _ => seen().all(|seen| seen.read == Some(true)),
                 };
-                if has_date && !here.is_open && mine.noted == Some(here.number) {
-                    steps.push(Step::Open { opener, server });
+                if has_date && !here.is_voting && mine.noted == Some(here.number) {
+                    steps.push(Step::EndQuarantine { supervisor, server });
                 }
             }
         }
-        let is_opening = state.servers.iter().filter(|here| here.is_open).count() == 1;
+        let is_ending_quarantine = state.servers.iter().filter(|here| here.is_voting).count() == 1;
         for (server, here) in state.servers.iter().enumerate() {
             if !state.has_lost {
                 steps.push(Step::Lose { server });
             }
-            if !state.has_lost && !is_opening {
+            if !state.has_lost && !is_ending_quarantine {
                 steps.push(Step::Move { server });
             }
-            if here.is_open && here.holder.is_none() {
+            if here.is_voting && here.holder.is_none() {
                 let asking = (0..ATTEMPTS).filter(|attempt| !here.granted[*attempt]);
                 steps.extend(asking.map(|attempt| Step::Vote { attempt, server }));
             }
@@ -163,16 +163,16 @@ impl Protocol for Dates {
         match *step {
             Step::Lose { server } => lose(&mut state, server, false),
             Step::Move { server } => lose(&mut state, server, true),
-            Step::Note { opener, server } => {
+            Step::Note { supervisor, server } => {
                 let here = &mut state.servers[server];
-                here.openers[opener].noted = Some(here.number);
+                here.supervisors[supervisor].noted = Some(here.number);
             }
-            Step::Read { opener, server } => {
+            Step::Read { supervisor, server } => {
                 let here = &mut state.servers[server];
-                here.openers[opener].read = Some(here.is_dated && !here.is_open);
+                here.supervisors[supervisor].read = Some(here.is_dated && !here.is_voting);
             }
-            Step::Open { server, .. } => state.servers[server].is_open = true,
-            Step::Restart { opener } => restart(&mut state, opener),
+            Step::EndQuarantine { server, .. } => state.servers[server].is_voting = true,
+            Step::Restart { supervisor } => restart(&mut state, supervisor),
             Step::Vote { attempt, server } => {
                 let here = &mut state.servers[server];
                 here.holder = Some(attempt);
@@ -184,16 +184,16 @@ impl Protocol for Dates {
 
     /// An opener that has read a server without a date opens nothing.
     fn tidy(&self, mut state: State) -> State {
-        for opener in 0..OPENERS {
-            let mut seen = state.servers.iter().map(|server| server.openers[opener].read);
+        for supervisor in 0..SUPERVISORS {
+            let mut seen = state.servers.iter().map(|server| server.supervisors[supervisor].read);
             if seen.any(|read| read == Some(false)) && self.mutant != Some(Mutant::DatedAlone) {
-                restart(&mut state, opener);
+                restart(&mut state, supervisor);
             }
         }
         for server in &mut state.servers {
-            for opener in &mut server.openers {
-                opener.noted =
-                    opener.noted.filter(|number| *number == server.number && !server.is_open);
+            for supervisor in &mut server.supervisors {
+                supervisor.noted =
+                    supervisor.noted.filter(|number| *number == server.number && !server.is_voting);
             }
         }
         state
@@ -201,10 +201,10 @@ impl Protocol for Dates {
 
     /// The openers are alike too, and so are the attempts.
     fn sort(&self, state: State) -> State {
-        let swapped = |mut state: State, openers: bool, attempts: bool| {
+        let swapped = |mut state: State, supervisors: bool, attempts: bool| {
             for server in &mut state.servers {
-                if openers {
-                    server.openers.reverse();
+                if supervisors {
+                    server.supervisors.reverse();
                 }
                 if attempts {
                     server.granted.reverse();
@@ -226,7 +226,7 @@ impl Protocol for Dates {
     fn is_witness(&self, state: &State) -> bool {
         state.has_lost
             && (0..ATTEMPTS).any(|attempt| holds(state, attempt))
-            && state.servers.iter().any(|server| !server.is_open)
+            && state.servers.iter().any(|server| !server.is_voting)
     }
 
     fn describe(&self, before: &State, step: &Step) -> String {
@@ -236,26 +236,26 @@ impl Protocol for Dates {
             Step::Move { server } => {
                 format!("the address of server {} leads to an unused server", server + 1)
             }
-            Step::Note { opener, server } => {
+            Step::Note { supervisor, server } => {
                 format!(
                     "opener {} wants to end the quarantine of server {}",
-                    opener + 1,
+                    supervisor + 1,
                     server + 1
                 )
             }
-            Step::Read { opener, server } => {
+            Step::Read { supervisor, server } => {
                 let here = &before.servers[server];
-                let what = match (here.is_open, here.is_dated) {
+                let what = match (here.is_voting, here.is_dated) {
                     (true, _) => "it votes",
                     (false, true) => "it lost its data before all locks",
                     (false, false) => "it has no date",
                 };
-                format!("opener {} reads server {}: {what}", opener + 1, server + 1)
+                format!("opener {} reads server {}: {what}", supervisor + 1, server + 1)
             }
-            Step::Open { opener, server } => {
-                format!("opener {} opens server {}", opener + 1, server + 1)
+            Step::EndQuarantine { supervisor, server } => {
+                format!("opener {} opens server {}", supervisor + 1, server + 1)
             }
-            Step::Restart { opener } => format!("opener {} begins again", opener + 1),
+            Step::Restart { supervisor } => format!("opener {} begins again", supervisor + 1),
             Step::Vote { attempt, server } => {
                 let is_new = !holds(before, attempt) && holds(&self.take(before, step), attempt);
                 let held = if is_new {
@@ -275,9 +275,9 @@ impl fmt::Display for Dates {
     }
 }
 
-fn restart(state: &mut State, opener: usize) {
+fn restart(state: &mut State, supervisor: usize) {
     for server in &mut state.servers {
-        server.openers[opener] = Opener::default();
+        server.supervisors[supervisor] = Supervisor::default();
     }
 }
 
@@ -287,7 +287,7 @@ fn lose(state: &mut State, server: usize, is_dated: bool) {
     let here = &mut state.servers[server];
     here.number += 1;
     here.is_dated = is_dated;
-    here.is_open = false;
+    here.is_voting = false;
     here.holder = None;
 }
 

@@ -71,7 +71,7 @@ type Lock = Option<(usize, u8)>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     key: Lock,
-    entry: Lock,
+    copy: Lock,
     /// The count of evictions in all runs of the server.
     evicted: u8,
     /// The count of evictions in the record.
@@ -123,7 +123,7 @@ enum Expected {
 }
 
 impl Client {
-    fn keeps_entries(self) -> bool {
+    fn keeps_copies(self) -> bool {
         matches!(self.report, Some((_, Expected::Notice(_))))
     }
 }
@@ -150,7 +150,7 @@ pub enum Step {
     /// A client reads the state of the server.
     Read(usize),
     /// A client ends the quarantine.
-    Open(usize),
+    EndQuarantine(usize),
     /// The server runs an acquisition.
     Acquire(usize),
     /// The same, behind a read of the state in the same batch. The batch was written by the earlier
@@ -198,7 +198,7 @@ impl Evictions {
         };
         if begins || is_suspect {
             state.notice = is_new.then_some(state.evicted);
-            let is_skipped = self.has(Mutant::EntriesWithoutQuarantine)
+            let is_skipped = self.has(Mutant::CopiesWithoutQuarantine)
                 || self.has(Mutant::FurtherEvictionIgnored) && state.quarantine.is_some();
             if !is_skipped {
                 state.quarantine = Some(self.length());
@@ -217,18 +217,18 @@ impl Evictions {
         state.clients[client].report = report;
     }
 
-    fn acquire(state: &mut State, client: usize, keeps_entries: bool) {
-        if keeps_entries && state.entry.is_some() {
-            state.key = state.key.or(state.entry);
+    fn acquire(state: &mut State, client: usize, keeps_copies: bool) {
+        if keeps_copies && state.copy.is_some() {
+            state.key = state.key.or(state.copy);
         } else if state.key.is_none() {
-            Self::grant(state, client, keeps_entries);
+            Self::grant(state, client, keeps_copies);
         }
     }
 
-    fn grant(state: &mut State, client: usize, keeps_entries: bool) {
+    fn grant(state: &mut State, client: usize, keeps_copies: bool) {
         state.key = Some((client, TTL));
-        if keeps_entries {
-            state.entry = state.key;
+        if keeps_copies {
+            state.copy = state.key;
         }
         let client = &mut state.clients[client];
         if client.has_compared {
@@ -248,21 +248,21 @@ impl Evictions {
             }
     }
 
-    fn open(&self, state: &mut State, client: usize) {
+    fn end_quarantine(&self, state: &mut State, client: usize) {
         self.call_script(state, client);
         let Run { has_noeviction, shows_eviction, was_reset, .. } = state.run;
-        let ends_entries = self.versions[client] == Version::New
+        let ends_copies = self.versions[client] == Version::New
             && has_noeviction
-            && (!shows_eviction || self.has(Mutant::EntriesEndAfterEviction))
-            && (!was_reset || self.has(Mutant::EntriesEndAfterReset));
-        if state.quarantine.take_if(|left| *left == 0).is_some() && ends_entries {
+            && (!shows_eviction || self.has(Mutant::CopiesEndAfterEviction))
+            && (!was_reset || self.has(Mutant::CopiesEndAfterReset));
+        if state.quarantine.take_if(|left| *left == 0).is_some() && ends_copies {
             state.notice = None;
         }
     }
 
     fn restart(&self, state: &mut State) {
         let Run { restarts, has_noeviction, is_suspect, .. } = state.run;
-        if has_noeviction && self.has(Mutant::EntriesEndAtRestart) {
+        if has_noeviction && self.has(Mutant::CopiesEndAtRestart) {
             state.notice = None;
         }
         let hides_eviction = !has_noeviction && !self.has(Mutant::RestartHidesEviction);
@@ -276,7 +276,7 @@ impl Evictions {
     }
 
     fn lose_record(&self, state: &mut State) {
-        state.entry = None;
+        state.copy = None;
         state.notice = None;
         state.recorded = state.evicted;
         state.quarantine = Some(self.length());
@@ -317,7 +317,7 @@ impl Protocol for Evictions {
             }
             steps.extend([Step::Read(index), Step::Reclaim(index), Step::Release(index)]);
             if state.quarantine == Some(0) {
-                steps.push(Step::Open(index));
+                steps.push(Step::EndQuarantine(index));
             }
             if client.lease == 0 && matches!(state.previous, (1.., 0)) {
                 steps.push(Step::LockPrevious(index));
@@ -340,7 +340,7 @@ impl Protocol for Evictions {
         state.run.shows_eviction |= evicts;
         match *step {
             Step::Tick => {
-                for lock in [&mut state.key, &mut state.entry] {
+                for lock in [&mut state.key, &mut state.copy] {
                     *lock = lock.map(|(holder, left)| (holder, less(left)));
                     *lock = lock.filter(|(_, left)| *left > 0);
                 }
@@ -365,7 +365,7 @@ impl Protocol for Evictions {
             Step::FailOver => {
                 let is_intact = state.evicted == state.recorded || state.notice.is_some();
                 if state.quarantine.is_none() && is_intact {
-                    let lives = [state.key, state.entry].map(|lock| lock.map_or(0, |lock| lock.1));
+                    let lives = [state.key, state.copy].map(|lock| lock.map_or(0, |lock| lock.1));
                     state.previous = (LEAVING, lives[0].max(lives[1]));
                 }
                 self.lose_record(&mut state);
@@ -380,28 +380,28 @@ impl Protocol for Evictions {
                 state.run.was_reset = true;
             }
             Step::Read(index) => self.read(&mut state, index),
-            Step::Open(index) => self.open(&mut state, index),
+            Step::EndQuarantine(index) => self.end_quarantine(&mut state, index),
             Step::Acquire(index) => {
-                let keeps_entries = state.clients[index].keeps_entries();
-                Self::acquire(&mut state, index, keeps_entries);
+                let keeps_copies = state.clients[index].keeps_copies();
+                Self::acquire(&mut state, index, keeps_copies);
             }
             Step::ReadAndAcquire(index) => {
-                let kept_entries = state.clients[index].keeps_entries();
+                let kept_copies = state.clients[index].keeps_copies();
                 self.read(&mut state, index);
-                Self::acquire(&mut state, index, kept_entries);
+                Self::acquire(&mut state, index, kept_copies);
                 let client = &mut state.clients[index];
-                if client.keeps_entries() != kept_entries && !self.has(Mutant::VoteWithoutEntry) {
+                if client.keeps_copies() != kept_copies && !self.has(Mutant::VoteWithoutCopy) {
                     client.vote = None;
                 }
             }
             Step::Extend(index) => {
-                let keeps_entries = state.clients[index].keeps_entries();
+                let keeps_copies = state.clients[index].keeps_copies();
                 let trusts_key = self.has(Mutant::ExtensionTrustsKey) && state.key.is_some();
-                let locks = [state.key, state.entry.filter(|_| keeps_entries && !trusts_key)];
+                let locks = [state.key, state.copy.filter(|_| keeps_copies && !trusts_key)];
                 if locks.iter().any(|lock| is_of(*lock, index))
                     && !locks.iter().any(|lock| is_of_another(*lock, index))
                 {
-                    Self::grant(&mut state, index, keeps_entries);
+                    Self::grant(&mut state, index, keeps_copies);
                 }
             }
             Step::Compare(index) => {
@@ -414,10 +414,10 @@ impl Protocol for Evictions {
                 }
             }
             Step::Reclaim(index) => {
-                let keeps_entries = self.call_script(&mut state, index).is_some();
-                let reads_entry = keeps_entries && !self.has(Mutant::ReclaimIgnoresEntry);
+                let keeps_copies = self.call_script(&mut state, index).is_some();
+                let reads_copy = keeps_copies && !self.has(Mutant::ReclaimIgnoresCopy);
                 let is_taken = is_of_another(state.key, index)
-                    || reads_entry && is_of_another(state.entry, index);
+                    || reads_copy && is_of_another(state.copy, index);
                 if state.blocked == 0 && !is_taken {
                     let client = &mut state.clients[index];
                     if client.lease > 0 {
@@ -425,8 +425,8 @@ impl Protocol for Evictions {
                         client.has_reclaimed |= state.key.is_none();
                     }
                     state.key = Some((index, TTL));
-                    if keeps_entries && !self.has(Mutant::ReclaimWithoutEntry) {
-                        state.entry = state.key;
+                    if keeps_copies && !self.has(Mutant::ReclaimWithoutCopy) {
+                        state.copy = state.key;
                     }
                 }
             }
@@ -435,10 +435,10 @@ impl Protocol for Evictions {
                 client.lease = 0;
                 client.has_reclaimed = false;
                 let has_key = is_of(state.key, index);
-                let has_entry =
-                    is_of(state.entry, index) || has_key && self.has(Mutant::ReleaseTrustsKey);
+                let has_copy =
+                    is_of(state.copy, index) || has_key && self.has(Mutant::ReleaseTrustsKey);
                 state.key = state.key.filter(|_| !has_key);
-                state.entry = state.entry.filter(|_| !(has_entry && client.keeps_entries()));
+                state.copy = state.copy.filter(|_| !(has_copy && client.keeps_copies()));
             }
             Step::LockPrevious(index) => {
                 state.previous.1 = TTL;
@@ -462,7 +462,7 @@ impl Protocol for Evictions {
             return state.run == run
                 && (state.notice, state.quarantine, state.incarnation) == (None, None, 0)
                 && state.clients.iter().any(|client| client.has_reclaimed)
-                && state.entry.is_some();
+                && state.copy.is_some();
         }
         state.recorded == self.evictions
             && state.quarantine.is_none()
@@ -490,7 +490,7 @@ impl Protocol for Evictions {
             Step::ChangePolicy => "eviction is turned off".into(),
             Step::ResetStatistics => "the statistics are reset".into(),
             Step::Read(client) => format!("{} reads the state of the server", name(client)),
-            Step::Open(client) => format!("{} tries to open the server", name(client)),
+            Step::EndQuarantine(client) => format!("{} tries to open the server", name(client)),
             Step::Acquire(client) => format!("{} tries to set the key", name(client)),
             Step::ReadAndAcquire(client) => {
                 format!("{} reads the state and tries to set the key, in one batch", name(client))

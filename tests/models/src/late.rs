@@ -152,7 +152,7 @@ pub enum Step {
     /// The address moves to the second server.
     Move,
     /// The quarantine of the server at the address ends.
-    Open,
+    EndQuarantine,
 }
 
 impl Protocol for Late {
@@ -175,21 +175,21 @@ impl Protocol for Late {
         let needs_connection = lane.current.is_none();
         let may_connect = has_seen_server && !server.is_quarantined;
         let has_room = state.connections.len() < CONNECTIONS;
-        let is_first_open = !state.servers[0].is_quarantined;
+        let is_first_voting = !state.servers[0].is_quarantined;
         let is_idle = lane.current.is_some() && lane.awaited.is_none() && lane.held.is_none();
         let has_work = lane.pending.is_some() || lane.attempts < ATTEMPTS;
         let is_free = server.key.is_none() && !server.is_quarantined;
         // A lease counts from its request, so a quarantine also outlasts an awaited acquisition.
         let may_get_lock = matches!(lane.awaited, Some(Command::Acquire(_)));
         let leases_have_ended = lane.held.is_none() && !may_get_lock && !state.rival_holds;
-        let may_open = has_seen_server || state.has_failed_over;
+        let may_end_quarantine = has_seen_server || state.has_failed_over;
         let is_unanswered = is_late || lane.current.is_some_and(|number| !has_reply(number));
         let may_move = is_late && is_at_first_server;
         let possible = [
             (Step::Greet, needs_connection && state.address.is_some() && !has_seen_server),
             (Step::Connect, needs_connection && may_connect && has_room),
             (Step::Dial, is_late && !lane.has_caught_up && is_at_first_server && state.is_silent),
-            (Step::Complete, lane.has_dialed && lane.has_caught_up && is_first_open && has_room),
+            (Step::Complete, lane.has_dialed && lane.has_caught_up && is_first_voting && has_room),
             (Step::Send, is_idle && has_work),
             (Step::Read, lane.awaited.is_some() && lane.current.is_some_and(has_reply)),
             (Step::Miss, lane.awaited.is_some() && state.misses < MISSES),
@@ -204,7 +204,7 @@ impl Protocol for Late {
             (Step::Fail, is_late && state.address.is_none()),
             (Step::Promote, is_at_first_server && state.is_silent),
             (Step::Move, may_move || state.address.is_none()),
-            (Step::Open, server.is_quarantined && may_open && leases_have_ended),
+            (Step::EndQuarantine, server.is_quarantined && may_end_quarantine && leases_have_ended),
         ];
         for (step, is_possible) in possible {
             if is_possible {
@@ -263,7 +263,7 @@ impl Protocol for Late {
                 state.address = None;
             }
             Step::Move => state.address = Some(1),
-            Step::Open => state.servers[state.primary()].is_quarantined = false,
+            Step::EndQuarantine => state.servers[state.primary()].is_quarantined = false,
         }
         state.lane.has_dialed &= state.lane.late.is_some();
         state
@@ -313,7 +313,7 @@ impl Protocol for Late {
             Step::Fail => "an attempt to connect reaches no server",
             Step::Promote => "server 2 becomes the primary, and the address leads to no server",
             Step::Move => "the address moves to server 2",
-            Step::Open => "the quarantine ends",
+            Step::EndQuarantine => "the quarantine ends",
         };
         text.to_owned()
     }

@@ -31,7 +31,7 @@
 //!   failovers comes from this model.
 //! - [`probes`] checks the same behind a fixed address, where only a new connection shows the
 //!   failover. Its locks need a proof that no replica has taken over.
-//! - [`marks`] and [`dates`] check the shortcut that lets unused servers skip their first
+//! - [`canary`] and [`dates`] check the shortcut that lets unused servers skip their first
 //!   quarantine, for one server and for three. A server may vote at once only if it proves that it
 //!   has granted no lock since its start, and has run for longer than any lock lasts.
 //! - [`lifetimes`] checks that two jobs with long locks exclude each other after a loss of data,
@@ -58,6 +58,7 @@
 )]
 
 pub mod aliases;
+pub mod canary;
 pub mod cases;
 pub mod clients;
 pub mod clocks;
@@ -70,7 +71,6 @@ pub mod late;
 pub mod lease;
 pub mod lifetimes;
 pub mod lists;
-pub mod marks;
 pub mod mutant;
 pub mod names;
 pub mod order;

@@ -29,7 +29,7 @@ pub struct Lifetimes {
 pub struct State {
     /// The ticks since the last quarantine began, up to [`LONG`]. `None`: the server has no record.
     age: Option<u8>,
-    is_open: bool,
+    is_voting: bool,
     /// The rest of the life of the key.
     key: u8,
     /// The rest of the lease of each job.
@@ -47,7 +47,7 @@ pub enum Step {
     /// A process begins the quarantine.
     Connect,
     /// The service ends the quarantine.
-    Open,
+    EndQuarantine,
     /// A job acquires the lock.
     Lock {
         /// The job.
@@ -60,7 +60,7 @@ impl Protocol for Lifetimes {
     type Step = Step;
 
     fn begin(&self) -> State {
-        State { age: Some(LONG), is_open: true, key: 0, leases: [0; 2], losses: 0 }
+        State { age: Some(LONG), is_voting: true, key: 0, leases: [0; 2], losses: 0 }
     }
 
     fn steps(&self, state: &State, steps: &mut Vec<Step>) {
@@ -69,11 +69,11 @@ impl Protocol for Lifetimes {
             steps.push(Step::Lose);
         }
         let Some(age) = state.age else { return steps.push(Step::Connect) };
-        if !state.is_open && age >= SHORT {
-            steps.push(Step::Open);
+        if !state.is_voting && age >= SHORT {
+            steps.push(Step::EndQuarantine);
         }
         let has_waited = age >= LONG || self.mutant == Some(Mutant::LongerThanQuarantine);
-        if state.is_open && state.key == 0 && has_waited {
+        if state.is_voting && state.key == 0 && has_waited {
             steps.extend([0, 1].map(|job| Step::Lock { job }));
         }
     }
@@ -88,12 +88,12 @@ impl Protocol for Lifetimes {
             }
             Step::Lose => {
                 state.age = None;
-                state.is_open = false;
+                state.is_voting = false;
                 state.key = 0;
                 state.losses += 1;
             }
             Step::Connect => state.age = Some(0),
-            Step::Open => state.is_open = true,
+            Step::EndQuarantine => state.is_voting = true,
             Step::Lock { job } => {
                 state.key = LONG;
                 state.leases[job] = LONG;
@@ -108,7 +108,7 @@ impl Protocol for Lifetimes {
 
     /// The server votes while a job holds a lock that it has forgotten.
     fn is_witness(&self, state: &State) -> bool {
-        state.is_open && state.key == 0 && state.leases != [0; 2]
+        state.is_voting && state.key == 0 && state.leases != [0; 2]
     }
 
     fn describe(&self, _before: &State, step: &Step) -> String {
@@ -116,7 +116,7 @@ impl Protocol for Lifetimes {
             Step::Tick => "a tick passes".into(),
             Step::Lose => "the server loses its data".into(),
             Step::Connect => "a process begins the quarantine".into(),
-            Step::Open => "the service opens the server".into(),
+            Step::EndQuarantine => "the service opens the server".into(),
             Step::Lock { job } => format!("job {} HOLDS the lock", ["A", "B"][job]),
         }
     }

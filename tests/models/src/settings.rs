@@ -60,7 +60,7 @@ enum Phase {
     Quarantine,
     /// The quarantine is over.
     Due,
-    Open,
+    Voting,
 }
 
 /// A step of the model.
@@ -84,7 +84,7 @@ pub enum Step {
         server: usize,
     },
     /// A service opens a server.
-    Open {
+    EndQuarantine {
         /// The service.
         service: usize,
         /// The server.
@@ -125,9 +125,9 @@ impl Protocol for Settings {
                 }
                 if here.phase == Phase::Due
                     && here.owner == Some(service)
-                    && self.may_open(state, service)
+                    && self.may_end_quarantine(state, service)
                 {
-                    steps.push(Step::Open { service, server });
+                    steps.push(Step::EndQuarantine { service, server });
                 }
             }
         }
@@ -157,7 +157,7 @@ impl Protocol for Settings {
                 here.is_renewed = [false; SERVICES];
             }
             Step::End { server } => state.servers[server].phase = Phase::Due,
-            Step::Open { server, .. } => state.servers[server].phase = Phase::Open,
+            Step::EndQuarantine { server, .. } => state.servers[server].phase = Phase::Voting,
             Step::Lock { service } => {
                 let votes = [0, 1, 2].map(|server: usize| votes(&state, service, server));
                 for (here, votes) in state.servers.iter_mut().zip(votes) {
@@ -208,7 +208,7 @@ impl Protocol for Settings {
                 format!("{} gives its settings to server {}", name(service), server + 1)
             }
             Step::End { server } => format!("the quarantine of server {} is over", server + 1),
-            Step::Open { service, server } => {
+            Step::EndQuarantine { service, server } => {
                 format!("{} opens server {}", name(service), server + 1)
             }
             Step::Lock { service } if before.holds[service] => {
@@ -229,18 +229,19 @@ impl fmt::Display for Settings {
 impl Settings {
     /// Whether a service may open its servers: one votes for it already, or all of its list are
     /// new.
-    fn may_open(&self, state: &State, service: usize) -> bool {
+    fn may_end_quarantine(&self, state: &State, service: usize) -> bool {
         let mut servers = (0..SERVERS)
             .filter(|server| contains(LISTS[service], *server))
             .map(|server| &state.servers[server]);
         let owns = |here: &Server| here.owner == Some(service);
         let is_ready = |here: &Server| match here.phase {
-            Phase::Empty | Phase::Quarantine => self.mutant == Some(Mutant::OpenedBesideQuarantine),
-            Phase::Due | Phase::Open => {
-                owns(here) || self.mutant == Some(Mutant::OpenedBesideOthers)
+            Phase::Empty | Phase::Quarantine => self.mutant == Some(Mutant::VotesBesideQuarantine),
+            Phase::Due | Phase::Voting => {
+                owns(here) || self.mutant == Some(Mutant::VotesBesideOthers)
             }
         };
-        servers.clone().any(|here| owns(here) && here.phase == Phase::Open) || servers.all(is_ready)
+        servers.clone().any(|here| owns(here) && here.phase == Phase::Voting)
+            || servers.all(is_ready)
     }
 }
 
@@ -253,8 +254,8 @@ fn has_majority(service: usize, is: impl Fn(usize) -> bool) -> bool {
 fn may_claim(state: &State, service: usize, server: usize) -> bool {
     let here = &state.servers[server];
     let is_used_by = |service: usize| {
-        let is_open = |here: &Server| here.owner == Some(service) && here.phase == Phase::Open;
-        state.holds[service] || state.servers.iter().any(is_open)
+        let is_voting = |here: &Server| here.owner == Some(service) && here.phase == Phase::Voting;
+        state.holds[service] || state.servers.iter().any(is_voting)
     };
     let is_free = here.owner.is_none_or(|owner| owner == service || !is_used_by(owner));
     here.phase == Phase::Empty && is_free
@@ -267,7 +268,7 @@ fn votes(state: &State, service: usize, server: usize) -> bool {
         && here.owner == Some(service)
         && here.holder.is_none_or(|holder| holder == service)
         && match here.phase {
-            Phase::Open => true,
+            Phase::Voting => true,
             Phase::Quarantine | Phase::Due => state.holds[service],
             Phase::Empty => false,
         }

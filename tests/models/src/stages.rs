@@ -67,7 +67,7 @@ struct Quarantine {
     /// Whether a process with both groups has connected since the loss.
     is_seen: bool,
     /// The stage of an opening on its way to the server.
-    opening: Option<Stage>,
+    stage_at_end: Option<Stage>,
 }
 
 /// A step of the model.
@@ -106,12 +106,12 @@ pub enum Step {
         server: usize,
     },
     /// The opening arrives at the server.
-    Open {
+    EndQuarantine {
         /// The server.
         server: usize,
     },
     /// A client with one group opens a server, which accepts that client then.
-    OpenAlone {
+    EndQuarantineAlone {
         /// The client.
         client: usize,
         /// The server.
@@ -198,7 +198,7 @@ impl Protocol for Stages {
             }
             Step::Extend { client } => state.leases[client] = TTL,
             Step::Lose { server } => {
-                let quarantine = Quarantine { left: TTL, is_seen: false, opening: None };
+                let quarantine = Quarantine { left: TTL, is_seen: false, stage_at_end: None };
                 let here = &mut state.servers[server];
                 here.stage = Stage::None;
                 here.quarantine = Some(quarantine);
@@ -216,17 +216,19 @@ impl Protocol for Stages {
                 }
             }
             Step::Read { server } => {
-                let opening = Some(self.stage_for(&state, server));
+                let stage_at_end = Some(self.stage_for(&state, server));
                 if let Some(quarantine) = &mut state.servers[server].quarantine {
-                    quarantine.opening = opening;
+                    quarantine.stage_at_end = stage_at_end;
                 }
             }
-            Step::Open { server } => {
+            Step::EndQuarantine { server } => {
                 let here = &mut state.servers[server];
-                let opening = here.quarantine.take().and_then(|quarantine| quarantine.opening);
-                here.stage = opening.filter(|stage| *stage != Stage::None).unwrap_or(here.stage);
+                let stage_at_end =
+                    here.quarantine.take().and_then(|quarantine| quarantine.stage_at_end);
+                here.stage =
+                    stage_at_end.filter(|stage| *stage != Stage::None).unwrap_or(here.stage);
             }
-            Step::OpenAlone { client, server } => {
+            Step::EndQuarantineAlone { client, server } => {
                 let here = &mut state.servers[server];
                 here.stage = stage_of(client);
                 here.quarantine = None;
@@ -293,8 +295,8 @@ impl Protocol for Stages {
                 let stage = self.stage_for(before, server);
                 format!("an opener reads that {} has to accept {}", name(server), accepted(stage))
             }
-            Step::Open { server } => format!("{} opens", name(server)),
-            Step::OpenAlone { client: who, server } => {
+            Step::EndQuarantine { server } => format!("{} opens", name(server)),
+            Step::EndQuarantineAlone { client: who, server } => {
                 let stage = accepted(stage_of(who));
                 format!("{} opens {}, which accepts {stage}", client(who), name(server))
             }
@@ -366,24 +368,27 @@ impl Stages {
                 steps.push(Step::Connect { client, server });
             }
             let is_over = quarantine.left == 0;
-            if is_over && config != Config::Both && self.may_open(state, server, Some(client)) {
-                steps.push(Step::OpenAlone { client, server });
+            if is_over
+                && config != Config::Both
+                && self.may_end_quarantine(state, server, Some(client))
+            {
+                steps.push(Step::EndQuarantineAlone { client, server });
             }
         }
         if quarantine.left == 0
-            && self.may_open(state, server, None)
-            && quarantine.opening != Some(self.stage_for(state, server))
+            && self.may_end_quarantine(state, server, None)
+            && quarantine.stage_at_end != Some(self.stage_for(state, server))
         {
             steps.push(Step::Read { server });
         }
-        if quarantine.opening.is_some() {
-            steps.push(Step::Open { server });
+        if quarantine.stage_at_end.is_some() {
+            steps.push(Step::EndQuarantine { server });
         }
     }
 
     /// Whether a majority of the group kept its data, or lost it and its quarantine is over. A
     /// `client` with one group needs a majority that kept its data and accepts the client.
-    fn may_open(&self, state: &State, server: usize, client: Option<usize>) -> bool {
+    fn may_end_quarantine(&self, state: &State, server: usize, client: Option<usize>) -> bool {
         let group = state.servers[server].group;
         let is_seen = |here: &&Server| {
             here.group == group && client.is_none_or(|client| knows(here.stage, client))

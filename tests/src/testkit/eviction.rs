@@ -27,7 +27,7 @@ pub async fn crowd_out_locks(server: &RedisServer) {
 
 /// Makes the servers of `redlock` evict a key, and returns when they vote again and keep entries.
 /// No lock may be held. In a cluster, pass only the owner of the slot.
-pub async fn keep_entries(servers: impl IntoIterator<Item = &RedisServer>, redlock: &Redlock) {
+pub async fn keep_copies(servers: impl IntoIterator<Item = &RedisServer>, redlock: &Redlock) {
     let prefix = String::from_utf8_lossy(redlock.config().key_prefix());
     for server in servers {
         server.set_foreign(&format!("{prefix}cache"), "value", HANG).await;

@@ -29,7 +29,7 @@ mod wait;
 pub use cluster::{ClusterOptions, Migration, RedisCluster};
 pub use config::{guarded_config, plain_config};
 pub use environment::clean_command;
-pub use eviction::{crowd_out_locks, keep_entries};
+pub use eviction::{crowd_out_locks, keep_copies};
 pub use fake::{Command, FakeServer, Reply};
 pub use fleet::Fleet;
 pub use haproxy::HaProxy;

@@ -11,7 +11,8 @@ use tracing::Level;
 
 const SECOND: Duration = Duration::from_secs(1);
 const UNAVAILABLE: &str = "server is unavailable";
-const OVERDUE: &str = "WARN redlock_core::recovery::overdue: the quarantine of a server is overdue";
+const OVERDUE: &str =
+    "WARN redlock_core::supervisor::overdue: the quarantine of a server is overdue";
 
 /// Holds a lock as a lone leader does: the process sends renewals, and no further acquisition.
 async fn lead(cluster: &Cluster) -> Guard {

@@ -32,15 +32,15 @@ fn simulated_runs_violate_no_guarantee() {
 fn simulated_runs_end_quarantines_early_and_violate_no_guarantee() {
     let runs =
         (0..).map(|seed| Simulation { seed, servers: Simulation::servers_of(seed), mistake: None });
-    let mut early_openings = 0;
+    let mut early_quarantine_ends = 0;
 
     for simulation in runs.filter(Simulation::has_outages).take(20) {
         let outcome = simulation.run();
         assert!(outcome.violations.is_empty(), "{simulation:?}: {:#?}", outcome.violations);
-        early_openings += outcome.early_openings;
+        early_quarantine_ends += outcome.early_quarantine_ends;
     }
 
-    assert!(early_openings >= 10, "{early_openings} quarantines ended early");
+    assert!(early_quarantine_ends >= 10, "{early_quarantine_ends} quarantines ended early");
 }
 
 #[test]
@@ -119,7 +119,7 @@ async fn a_simulated_quarantine_ends_early_only_if_it_is_dated_and_all_servers_a
     let restart = |cluster: &Cluster| cluster.servers().for_each(|server| server.restart_empty());
     let cluster = dated();
     assert_eq!(wait_after(&cluster, restart).await, 12, "the uptime counts, except for 2 s");
-    assert_eq!(cluster.early_openings(), 3);
+    assert_eq!(cluster.early_quarantine_ends(), 3);
 
     assert_eq!(wait_after(&Cluster::new(3), restart).await, 30, "the cluster of users");
     let flush_one = |cluster: &Cluster| {

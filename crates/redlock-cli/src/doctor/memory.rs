@@ -14,7 +14,7 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
         Some(evicted @ 1..) => format!("{used}, evicted_keys {evicted}"),
         _ => used,
     };
-    if !memory.keeps_entries {
+    if !memory.keeps_copies {
         return used;
     }
     let effect = if protects_locks(memory) {
@@ -32,7 +32,7 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
 /// The copies are no protection under an `allkeys-*` policy, which can evict the server record
 /// itself.
 fn protects_locks(memory: MemoryFacts) -> bool {
-    memory.keeps_entries && !memory.evicts_all_keys
+    memory.keeps_copies && !memory.evicts_all_keys
 }
 
 pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
@@ -48,7 +48,7 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
             "Under its `allkeys-*` policy, each eviction can stop locks for --max-ttl. To replace the policy safely, \
              follow \"Changing the policy\" in the guide `eviction` of redlock-core."
         }
-        MemoryFacts { keeps_entries: true, .. } => return None,
+        MemoryFacts { keeps_copies: true, .. } => return None,
         _ => {
             "After its first eviction, it grants no locks for --max-ttl. From then on, its locks \
              are protected against evictions."
@@ -63,7 +63,7 @@ pub(super) fn json(memory: MemoryFacts) -> Value {
         "limit_bytes": memory.limit,
         "used_percent": memory.percent,
         "evicted_keys": memory.evicted_keys,
-        "keeps_entries": memory.keeps_entries,
+        "keeps_entries": memory.keeps_copies,
         "locks_protected": protects_locks(memory),
         "warning": warning(memory),
     })

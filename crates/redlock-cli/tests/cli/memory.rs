@@ -1,7 +1,7 @@
 //! The commands on a server that is full, or nearly so.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, keep_entries, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, keep_copies, provision};
 
 use super::{DEADLINE, Running, WAIT, answered, ended, with_servers};
 
@@ -60,7 +60,7 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
         Config::servers(fleet.urls()).key_prefix("").label("web-1").server_deadline(DEADLINE);
     let holder = Redlock::new(config.build().unwrap());
     provision(&holder).await;
-    keep_entries(&fleet, &holder).await;
+    keep_copies(&fleet, &holder).await;
     let mut guards = Vec::new();
     for key in ["order:1", "order:50%\n", "job"] {
         guards.push(holder.lock(key).wait(HANG).await.unwrap());
@@ -101,7 +101,7 @@ async fn doctor_says_that_a_server_keeps_entries_and_whether_they_protect_but_ad
 
     assert_eq!(doctor().await, ([false; 2], false, false));
 
-    keep_entries(&fleet, &redlock).await;
+    keep_copies(&fleet, &redlock).await;
     assert_eq!(doctor().await, ([true; 2], true, true));
 
     fleet[0].config_set("maxmemory-policy", "allkeys-lru").await;

@@ -101,7 +101,7 @@ impl Names {
     /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` with that quarantine's
     /// random number.
     fn resolve(&self, mut op: Op) -> Op {
-        if let Op::Open { number, .. } | Op::Backdate { number } = &mut op {
+        if let Op::EndQuarantine { number, .. } | Op::Backdate { number } = &mut op {
             let named = (1..).zip(&self.quarantines).find(|(count, _)| *count == *number);
             *number = named.map_or(0, |(_, named)| *named);
         }
@@ -121,36 +121,37 @@ impl Names {
             (stage != Stage::None).then(|| format!("stage={stage:?}").to_lowercase())
         };
         let parts = match state {
-            State::Voting(open) => vec![
-                Some(format!("open #{}", count(&mut self.incarnations, &open.id))),
-                number("highest", open.highest_counter),
-                number("floor", open.floor),
-                longest(open.longest_lifetime_ms),
-                (open.longest_lifetime_ms > 0)
-                    .then(|| time("remembered", open.lifetime_remembered_for)),
-                open.covered_lifetime_ms
+            State::Voting(voting) => vec![
+                Some(format!("open #{}", count(&mut self.incarnations, &voting.id))),
+                number("highest", voting.highest_counter),
+                number("floor", voting.floor),
+                longest(voting.longest_lifetime_ms),
+                (voting.longest_lifetime_ms > 0)
+                    .then(|| time("remembered", voting.lifetime_remembered_for)),
+                voting
+                    .covered_lifetime_ms
                     .map(Duration::from_millis)
                     .filter(|covers| *covers < length)
                     .map(|covers| time("covers", covers)),
-                open.notice.as_ref().map(|_| "entries".to_owned()),
-                open.too_short().map(|ms| time("shortest", Duration::from_millis(ms))),
-                stage(open.stage),
+                voting.notice.as_ref().map(|_| "entries".to_owned()),
+                voting.too_short().map(|ms| time("shortest", Duration::from_millis(ms))),
+                stage(voting.stage),
             ],
-            State::Quarantined(closed) => vec![
-                Some(match closed.number {
+            State::Quarantined(quarantined) => vec![
+                Some(match quarantined.number {
                     0 => "quarantine unrecorded".to_owned(),
                     number => format!("quarantine #{}", count(&mut self.quarantines, &number)),
                 }),
-                Some(format!("why={:?}", closed.reason).to_lowercase()),
-                Some(time("left", closed.time_left)),
-                closed.time_left_if_fresh.map(|left| time("if-fresh", left)),
-                closed.highest_counter.map(|highest| format!("highest={highest}")),
-                number("least", closed.counter_high_water),
-                number("floor", closed.floor),
-                longest(closed.longest_lifetime_ms),
-                (closed.may_have_entries != state.has_evicted())
+                Some(format!("why={:?}", quarantined.reason).to_lowercase()),
+                Some(time("left", quarantined.time_left)),
+                quarantined.time_left_if_fresh.map(|left| time("if-fresh", left)),
+                quarantined.highest_counter.map(|highest| format!("highest={highest}")),
+                number("least", quarantined.counter_high_water),
+                number("floor", quarantined.floor),
+                longest(quarantined.longest_lifetime_ms),
+                (quarantined.may_have_copies != state.has_evicted())
                     .then(|| "earlier-entries".to_owned()),
-                stage(closed.stage),
+                stage(quarantined.stage),
             ],
             State::Refused(Vote { answer: ServerAnswer::Refused(why), .. }) => {
                 vec![Some(format!("refused {why}"))]
@@ -300,7 +301,7 @@ impl Double {
     /// Returns the token and the remaining milliseconds of a lock twice: from its key, and from its
     /// entry (its copy in the server record).
     #[must_use]
-    pub fn key_and_entry(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
-        self.dataset.key_and_entry(key, micros)
+    pub fn key_and_copy(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
+        self.dataset.key_and_copy(key, micros)
     }
 }

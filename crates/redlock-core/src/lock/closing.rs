@@ -85,10 +85,10 @@ impl KeptKey {
                 return;
             }
             let drift = |ttl| config.drift().of(ttl);
-            let Some(extension) = validity.renewing_on_standby(now, drift) else { continue };
+            let Some(extension) = validity.renewing_on_watchdog(now, drift) else { continue };
             let lease_end = now + validity.remaining(now);
             let safety = config.settings.safety;
-            let round = lock.claim.renew_on_standby(extension.ttl(), lease_end, safety);
+            let round = lock.claim.renew_on_watchdog(extension.ttl(), lease_end, safety);
             match round.ours().await {
                 Majority::Yes => _ = validity.extended(extension, clock.now()),
                 Majority::No => return,
@@ -141,7 +141,7 @@ impl Drop for EndedLocks {
                 if validity.is_renewed() {
                     kept_keys.are_renewed.store(true, Ordering::Release);
                     kept_keys.to_renew.lock().push(KeptKey { lock: Arc::clone(lock), validity });
-                    self.renewer.standby.wake_up();
+                    self.renewer.watchdog.wake_up();
                 }
             }
         }

@@ -41,7 +41,8 @@ impl LateReclaims {
     pub(super) fn undo(&self, claim: &Claim, clock: &dyn Clock) {
         let mut state = self.0.lock();
         if state.reclaims.iter().any(|reclaim| may_still_run(reclaim, clock.now())) {
-            let release = claim.group.post_on_standby(Op::Release, claim.full_key(), claim.token());
+            let release =
+                claim.group.post_on_watchdog(Op::Release, claim.full_key(), claim.token());
             state.release = Some(release);
         }
     }
@@ -101,7 +102,7 @@ mod tests {
         let lock = &guard.lease().0;
         let now = lock.config.clock.now();
         let lease_end = now + lock.remaining();
-        let round = lock.claim.renew_on_standby(lock.config.ttl, lease_end, Safety::Guarded);
+        let round = lock.claim.renew_on_watchdog(lock.config.ttl, lease_end, Safety::Guarded);
         lock.late_reclaims.note(&round, now);
         tokio::spawn(async move { round.ours().await })
     }
@@ -148,7 +149,7 @@ mod tests {
         sleep(2 * lock.config.ttl).await;
 
         assert_eq!(guard.release().await, Released::Released);
-        assert!(lock.released_on_standby().is_none());
+        assert!(lock.released_on_watchdog().is_none());
     }
 
     #[tokio::test(start_paused = true)]

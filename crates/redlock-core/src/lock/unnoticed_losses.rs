@@ -96,7 +96,7 @@ mod tests {
             let now = lock.config.clock.now();
             let lease_end = now + lock.remaining();
             let safety = lock.config.settings.safety;
-            let reclaim = lock.claim.renew_on_standby(lock.config.ttl, lease_end, safety);
+            let reclaim = lock.claim.renew_on_watchdog(lock.config.ttl, lease_end, safety);
             lock.late_reclaims.note(&reclaim, now);
 
             // The release of the holder is slow, so that of the standby overtakes it.

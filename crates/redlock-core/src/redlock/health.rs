@@ -6,9 +6,9 @@ use crate::error::LockError;
 use crate::key::Key;
 use crate::lock::claim::Claim;
 use crate::protocol::votes::{ServerAnswer, Verdict};
-use crate::recovery::opener::opens_at_once;
 use crate::redlock::Redlock;
 use crate::report::GroupHealth;
+use crate::supervisor::end_quarantine::quarantines_end_at_once;
 use crate::tasks::yielding::cooperate;
 use crate::token::Token;
 
@@ -95,7 +95,7 @@ impl Redlock {
             claim.acquired.complete().await;
             claim.release();
             let mut servers = claim.group.report(&claim.acquired);
-            if config.read_only && opens_at_once(&claim.group) {
+            if config.read_only && quarantines_end_at_once(&claim.group) {
                 servers.iter_mut().for_each(|server| server.answer = ServerAnswer::Granted);
             }
             health.push(GroupHealth { name: group.name().to_owned(), servers });

@@ -2,9 +2,9 @@
 
 use crate::config::ConfigError;
 use crate::error::LockError;
-use crate::recovery::provision::provision;
-use crate::recovery::resharding;
 use crate::redlock::Redlock;
+use crate::supervisor::provision::provision;
+use crate::supervisor::resharding;
 use crate::tasks::yielding::cooperate;
 
 /// The result of `Redlock::provision`, which needs the feature `test-util`.

@@ -110,7 +110,7 @@ impl IntoFuture for LockRequest<Vec<Key>> {
                 return Err(error);
             }
             self.options.renews = renews;
-            self.connect_standby();
+            self.connect_watchdog();
             self.begin_min_hold(&guards).await?;
             Ok(guards)
         })

@@ -6,7 +6,7 @@
 //!
 //! # Threads
 //!
-//! - **`redlock-standby`** (`lock/standby.rs`) renews leases while the runtime is blocked. The
+//! - **`redlock-standby`** (`lock/watchdog.rs`) renews leases while the runtime is blocked. The
 //!   first request for a lock starts it. It ends when the last `Redlock` and guard are dropped.
 //! - **`redlock`** (this file) runs the tasks of the core. `Redlock::new` starts it if `own_thread`
 //!   is set. It ends when its last task and handle are dropped.

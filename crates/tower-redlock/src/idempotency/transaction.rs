@@ -14,7 +14,7 @@ use super::pending::PendingRecord;
 use crate::records::store::sql::statement::RunStatement;
 use crate::records::store::sql::{row, write_result};
 use crate::records::store::{Entry, Existing, WriteResult};
-use crate::work::Mark;
+use crate::work::ResponseMark;
 use crate::{BoxError, grpc};
 
 impl PendingRecord {
@@ -152,7 +152,7 @@ impl PendingRecord {
         let written = connection.run(&write, connection.preparation()).await;
         match written.map(|answer| write_result(answer.changed)) {
             Ok(WriteResult::Stored) => {
-                parts.extensions.insert(Mark::Saved { expires_at });
+                parts.extensions.insert(ResponseMark::Saved { expires_at });
                 Ok(Response::from_parts(parts, body))
             }
             Ok(WriteResult::Superseded) => Err(SaveError::Superseded),

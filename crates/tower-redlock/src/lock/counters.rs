@@ -4,25 +4,26 @@ use crate::metric::emit;
 
 /// Why a layer stops a handler, or its response stream, halfway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum CancelReason {
     /// A lock was lost, or has reached its time limit.
     Lost,
     /// The handler has outlived its client for too long.
     Abandoned,
     /// The client has left, and the handler has only a part of its request.
-    CutBody,
+    TruncatedBody,
     /// The client has left during a response that may write.
     Stream,
 }
 
-impl Stop {
-    pub(super) const ALL: [Self; 4] = [Self::Lost, Self::Abandoned, Self::CutBody, Self::Stream];
+impl CancelReason {
+    pub(super) const ALL: [Self; 4] =
+        [Self::Lost, Self::Abandoned, Self::TruncatedBody, Self::Stream];
 
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Lost => "lost",
             Self::Abandoned => "abandoned",
-            Self::CutBody => "cut_body",
+            Self::TruncatedBody => "cut_body",
             Self::Stream => "stream",
         }
     }

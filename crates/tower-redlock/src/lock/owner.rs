@@ -119,7 +119,7 @@ impl ScopeOwner {
         let keep_alive = self.0.held().keep_alive.clone();
         let guards = if is_last { end(&self.0) } else { Guards::new(Vec::new()) };
         // An outer layer would take the wait after a cut for one of the handler, and keep its keys.
-        let is_awaited = !self.0.is_body_cut() || !self.0.has_outer_lock();
+        let is_awaited = !self.0.is_body_truncated() || !self.0.has_outer_lock();
         Box::pin(async move {
             if is_awaited {
                 guards.release().await;

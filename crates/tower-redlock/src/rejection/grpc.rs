@@ -99,7 +99,7 @@ mod tests {
             (Rejection::closing(), Code::Unavailable),
             (lost().before_the_handler(), Code::Unavailable),
             (lost(), Code::Aborted),
-            (Rejection::stopped(), Code::Aborted),
+            (Rejection::cancelled_by_shutdown(), Code::Aborted),
             (Rejection::stale_token(), Code::Aborted),
             (bad_key(StatusCode::BAD_REQUEST), Code::InvalidArgument),
             (bad_key(StatusCode::UNAUTHORIZED), Code::Unauthenticated),

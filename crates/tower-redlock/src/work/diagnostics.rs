@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use http::StatusCode;
 
-use super::Mark;
+use super::ResponseMark;
 use super::refusal::Decision;
 
 #[derive(Default)]
@@ -36,10 +36,10 @@ impl Diagnostics {
         &mut self,
         asked_at: Instant,
         first_wait: Option<Instant>,
-        mark: Option<Mark>,
+        mark: Option<ResponseMark>,
     ) {
         if let Some(first_wait) = first_wait {
-            let runs_again = mark == Some(Mark::NothingDone);
+            let runs_again = mark == Some(ResponseMark::NothingDone);
             self.has_waited_before = runs_again && first_wait < asked_at;
         }
     }

@@ -1,25 +1,25 @@
 //! Recognizes a response that a middleware has built from a marked one.
 //!
 //! A middleware that puts errors into an envelope often builds a new response, which lacks the
-//! [`Mark`]. So the request also remembers its last mark. That mark is only a hint, because the
+//! [`ResponseMark`]. So the request also remembers its last mark. That mark is only a hint, because the
 //! middleware may have done work of its own, as a batch does.
 
 use http::StatusCode;
 
-use super::Mark;
+use super::ResponseMark;
 use super::verdict::Answer;
 
 /// The most recent marked response of a request.
 #[derive(Clone, Copy)]
 pub(super) struct LastMark {
-    pub(super) mark: Mark,
+    pub(super) mark: ResponseMark,
     pub(super) status: StatusCode,
-    pub(super) origin: Origin,
+    pub(super) marked_by: MarkedBy,
 }
 
 /// Where a marked response was seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum MarkedBy {
     /// The handler has built the response. It may have returned another one, as in
     /// `result.unwrap_or(record.discard(…))`.
     Handler,
@@ -36,10 +36,10 @@ impl LastMark {
         }
         match answer {
             Answer::Success => false,
-            Answer::Failure if self.mark == Mark::Unfinished => true,
+            Answer::Failure if self.mark == ResponseMark::Unfinished => true,
             // If only the handler has seen the mark, another error may be its final response.
             Answer::Failure | Answer::Refusal | Answer::RefusedLock => {
-                self.origin == Origin::LockLayer
+                self.marked_by == MarkedBy::LockLayer
             }
         }
     }

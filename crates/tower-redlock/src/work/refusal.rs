@@ -1,11 +1,11 @@
 //! Decides whether a retry may run after the first lock of a handler was refused.
 
-use super::Mark;
+use super::ResponseMark;
 
 /// What follows from a refused lock for the response of the handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// The response gets [`Mark::NothingDone`], so that a retry runs.
+    /// The response gets [`ResponseMark::NothingDone`], so that a retry runs.
     MarkNothingDone,
     /// The response is a `Rejection` that has set this mark itself.
     AlreadyMarked,
@@ -31,7 +31,7 @@ pub(super) struct RefusalFacts {
     pub(super) has_status_of_refusal: bool,
     /// The response comes from a `Rejection`.
     pub(super) is_rejection: bool,
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<ResponseMark>,
 }
 
 impl RefusalFacts {
@@ -41,7 +41,7 @@ impl RefusalFacts {
             return Decision::Unrelated;
         }
         match self.mark {
-            Some(Mark::NothingDone) if self.is_rejection => Decision::AlreadyMarked,
+            Some(ResponseMark::NothingDone) if self.is_rejection => Decision::AlreadyMarked,
             // The handler has marked the response itself, as with `discard` or `leave_unfinished`.
             Some(_) => Decision::Unrelated,
             // A `Rejection` marks its own response if no work was done, and this one has not.

@@ -22,7 +22,7 @@ struct Case {
     own_lock: OwnLock,
     status: u16,
     grpc_status: Option<&'static str>,
-    mark: Option<Mark>,
+    mark: Option<ResponseMark>,
 }
 
 /// When the handler has asked a `Redlock` directly for a lock.
@@ -36,19 +36,19 @@ enum OwnLock {
 
 #[derive(Debug, PartialEq)]
 struct Outcome {
-    mark: Option<Mark>,
+    mark: Option<ResponseMark>,
     warns_of_wait: bool,
     warns_of_failure: Option<u16>,
 }
 
-const MARKS: &[Option<Mark>] = &[
+const MARKS: &[Option<ResponseMark>] = &[
     None,
-    Some(Mark::NothingDone),
-    Some(Mark::KeptBelow),
-    Some(Mark::Discarded),
-    Some(Mark::Unfinished),
+    Some(ResponseMark::NothingDone),
+    Some(ResponseMark::KeptBelow),
+    Some(ResponseMark::Discarded),
+    Some(ResponseMark::Unfinished),
     #[cfg(feature = "sql")]
-    Some(Mark::Saved { expires_at: 1 }),
+    Some(ResponseMark::Saved { expires_at: 1 }),
 ];
 
 /// Returns one of `values`, which the lowest digit of `number` selects, and removes that digit.
@@ -92,7 +92,7 @@ impl Case {
         let has_continued = self.waits_after_refusal && !refusals.contains(&self.status);
         let gets_mark = is_undecided && !has_continued;
 
-        let had_mark = self.mark == Some(Mark::NothingDone);
+        let had_mark = self.mark == Some(ResponseMark::NothingDone);
         let is_marked_rejection = follows_refusal && self.is_rejection && had_mark;
         let runs_again = gets_mark || is_marked_rejection;
         let waited_before_scope = runs_again && self.waits_before_lock && self.has_asked;
@@ -103,7 +103,7 @@ impl Case {
             OwnLock::AfterWait => had_mark,
         };
         Outcome {
-            mark: if gets_mark { Some(Mark::NothingDone) } else { self.mark },
+            mark: if gets_mark { Some(ResponseMark::NothingDone) } else { self.mark },
             warns_of_wait: waited_before_scope || waited_before_own_lock,
             warns_of_failure: (is_undecided && has_continued).then_some(self.status),
         }
@@ -113,7 +113,7 @@ impl Case {
         let work = Work::new(self.needs_503, false, None);
         if self.has_warned {
             let own_lock = OwnLock::AfterWait;
-            Self { own_lock, mark: Some(Mark::NothingDone), ..self }.respond(&work);
+            Self { own_lock, mark: Some(ResponseMark::NothingDone), ..self }.respond(&work);
         }
         if self.has_begun {
             work.begin();
@@ -129,7 +129,7 @@ impl Case {
     }
 
     /// Passes the response to `work`, and returns the mark that it then has.
-    fn respond(self, work: &Work) -> Option<Mark> {
+    fn respond(self, work: &Work) -> Option<ResponseMark> {
         let earlier = Instant::now();
         let later = earlier + Duration::from_secs(1);
         let (asked_at, first_wait) = match self.own_lock {
@@ -158,7 +158,7 @@ impl Case {
         work.mark_if_nothing_done(&mut response, &waits, is_rejection);
 
         assert!(response.extensions().get::<OwnLockAskedAt>().is_none(), "{self:?}");
-        Mark::take(&mut response)
+        ResponseMark::take(&mut response)
     }
 }
 

@@ -25,7 +25,7 @@ use tower::ServiceExt;
 pub const SERVER_DEADLINE: Duration = Duration::from_millis(4_500);
 
 /// Outlasts the default TTL, for which a stopped handler keeps its keys.
-pub const AFTER_STOP: Duration = Duration::from_secs(11);
+pub const AFTER_CANCELLATION: Duration = Duration::from_secs(11);
 
 /// Plain locks on these servers.
 pub fn redlock_on(fleet: &Fleet) -> Redlock {

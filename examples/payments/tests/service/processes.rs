@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, LONG_TTL, Optional, RedisServer, clean_command, crowd_out_locks, eventually,
-    keep_entries, needs, provision,
+    HANG, LONG_TTL, Optional, RedisServer, clean_command, crowd_out_locks, eventually, keep_copies,
+    needs, provision,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -320,7 +320,7 @@ async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_fu
     let server = RedisServer::options().maxmemory(4 << 20, "volatile-ttl").start().await;
     let operator = Redlock::new(Config::servers([server.url()]).key_prefix("").build().unwrap());
     provision(&operator).await;
-    keep_entries([&server], &operator).await;
+    keep_copies([&server], &operator).await;
     let database = Database::sqlite();
     let provider = Provider::start().await;
     let mut command = command(&database);

@@ -92,7 +92,7 @@ impl Scene {
             POLICY => pressure.await,
             _ => self.losing(fault.server, pressure).await,
         };
-        self.counter_losses.has_reopened(fault.server, from, self.ttl);
+        self.counter_losses.votes_again(fault.server, from, self.ttl);
         evicted
     }
 

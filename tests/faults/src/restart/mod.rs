@@ -33,7 +33,7 @@ use crate::Options;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long after the first connection that of a standby may follow.
-const STANDBY_DELAY: Duration = Duration::from_secs(310);
+const WATCHDOG_DELAY: Duration = Duration::from_secs(310);
 
 /// The result of a run.
 #[derive(Debug, Serialize)]
@@ -118,7 +118,7 @@ impl Recovery {
         // In a row, because a single count may include probes.
         let mut full_counts = 0;
         while full_counts < 2
-            && began.elapsed() < limit + took().map_or(Duration::ZERO, |_| STANDBY_DELAY)
+            && began.elapsed() < limit + took().map_or(Duration::ZERO, |_| WATCHDOG_DELAY)
         {
             sleep(INTERVAL).await;
             let is_full = all_serve() && info(redis, "connected_clients").await > 2.0 * instances;

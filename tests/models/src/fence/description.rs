@@ -18,28 +18,28 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
                 Loss::Epoch => format!("server {server} is put into quarantine with its counters"),
             }
         }
-        Step::See { opener, server } => {
+        Step::See { supervisor, server } => {
             let ended = before.attempts_in(Phase::Asking) & before.servers[server].quarantine;
             let ended = match ended {
                 0 => String::new(),
                 _ => format!(", too late for {}", fence.clients.names(ended)),
             };
-            let opener = opener + 1;
-            format!("opener {opener}: the quarantine of server {} is over{ended}", server + 1)
+            let supervisor = supervisor + 1;
+            format!("opener {supervisor}: the quarantine of server {} is over{ended}", server + 1)
         }
-        Step::Read { opener, server } => {
-            let read = match after.servers[server].views[opener].read {
+        Step::Read { supervisor, server } => {
+            let read = match after.servers[server].views[supervisor].read {
                 Some(Read::Kept { highest, floor }) => {
                     let floor = if floor > 0 { format!(", floor {floor}") } else { String::new() };
                     format!("largest counter {highest}{floor}")
                 }
                 Some(Read::Lost) | None => "its data is lost".to_owned(),
             };
-            format!("opener {} reads server {}: {read}", opener + 1, server + 1)
+            format!("opener {} reads server {}: {read}", supervisor + 1, server + 1)
         }
-        Step::Open { opener, server } => {
+        Step::EndQuarantine { supervisor, server } => {
             let here = &after.servers[server];
-            let late = match before.servers[server].views[opener].due {
+            let late = match before.servers[server].views[supervisor].due {
                 Due::Earlier => " in its next quarantine",
                 Due::No | Due::Now => "",
             };
@@ -47,12 +47,12 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
                 0 => String::new(),
                 floor => format!(", floor {floor}"),
             };
-            let opener = opener + 1;
+            let supervisor = supervisor + 1;
             let server = server + 1;
             let counter = here.counter;
-            format!("opener {opener} opens server {server}{late} with counter {counter}{floor}")
+            format!("opener {supervisor} opens server {server}{late} with counter {counter}{floor}")
         }
-        Step::Abandon { opener } => format!("opener {} gives up", opener + 1),
+        Step::Abandon { supervisor } => format!("opener {} gives up", supervisor + 1),
     }
 }
 

@@ -7,14 +7,14 @@
 //! decision later. An attempt begins when its first raise arrives.
 //!
 //! The decisions are made by the code of the library:
-//! [`is_raised`](redlock_core::internals::fence::is_raised) and [`opening`].
+//! [`is_raised`](redlock_core::internals::fence::is_raised) and [`quarantine_end`].
 
 mod description;
 mod state;
 
 use std::fmt;
 
-use redlock_core::internals::opening::{Opening, ServerState, opening};
+use redlock_core::internals::quarantine_end::{QuarantineEnd, ServerState, quarantine_end};
 
 use state::{Attempt, Basis, Data, Due, Phase, Read, View};
 pub use state::{Memory, State};
@@ -49,7 +49,7 @@ pub struct Fence<const N: usize> {
     /// How a client decides whether a token is ordered by the clock.
     pub memory: Memory,
     /// The number of openings that may run concurrently.
-    pub openers: usize,
+    pub supervisors: usize,
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
 }
@@ -76,28 +76,28 @@ pub enum Step {
     /// An opener reads that the quarantine of a server is over.
     See {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// An opener reads the state of a server.
     Read {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// The command to open a server arrives.
-    Open {
+    EndQuarantine {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
         /// The server.
         server: usize,
     },
     /// An opener gives up, and may start again.
     Abandon {
         /// The opener.
-        opener: usize,
+        supervisor: usize,
     },
 }
 
@@ -128,21 +128,21 @@ impl<const N: usize> Protocol for Fence<N> {
                 self.raise_steps(state, attempt, server, steps);
             }
         }
-        for opener in 0..self.openers {
-            let before = opener.checked_sub(1);
-            if before.is_none_or(|before| state.is_opening(before)) {
-                self.opening_steps(state, opener, steps);
+        for supervisor in 0..self.supervisors {
+            let before = supervisor.checked_sub(1);
+            if before.is_none_or(|before| state.is_ending_quarantine(before)) {
+                self.supervisor_steps(state, supervisor, steps);
             }
         }
         for (server, here) in state.servers.iter().enumerate() {
             let mut lose = |loss| steps.push(Step::Lose { server, loss });
             if state.losses < self.losses {
                 lose(Loss::Flush);
-                if self.failbacks && matches!(here.data, Data::Open | Data::Kept) {
+                if self.failbacks && matches!(here.data, Data::Voting | Data::Kept) {
                     lose(Loss::Failback);
                 }
             }
-            if state.epochs < self.epochs && here.data == Data::Open {
+            if state.epochs < self.epochs && here.data == Data::Voting {
                 lose(Loss::Epoch);
             }
         }
@@ -155,17 +155,19 @@ impl<const N: usize> Protocol for Fence<N> {
                 self.raise(&mut state, attempt, server, number);
             }
             Step::Lose { server, loss } => self.lose(&mut state, server, loss),
-            Step::See { opener, server } => {
+            Step::See { supervisor, server } => {
                 state.end_quarantine(server);
-                state.servers[server].views[opener].due = Due::Now;
+                state.servers[server].views[supervisor].due = Due::Now;
             }
-            Step::Read { opener, server } => {
-                let read = self.read(&state, opener, server);
-                state.servers[server].views[opener].read = Some(read);
+            Step::Read { supervisor, server } => {
+                let read = self.read(&state, supervisor, server);
+                state.servers[server].views[supervisor].read = Some(read);
             }
-            Step::Open { opener, server } => self.open(&mut state, opener, server),
-            Step::Abandon { opener } => {
-                let views = state.servers.iter_mut().map(|server| &mut server.views[opener]);
+            Step::EndQuarantine { supervisor, server } => {
+                self.end_quarantine(&mut state, supervisor, server)
+            }
+            Step::Abandon { supervisor } => {
+                let views = state.servers.iter_mut().map(|server| &mut server.views[supervisor]);
                 views.for_each(|view| *view = View::default());
             }
         }
@@ -203,7 +205,7 @@ impl<const N: usize> Protocol for Fence<N> {
         returned == self.clients.attempts()
             && state.losses == self.losses
             && state.epochs == self.epochs
-            && state.servers.iter().all(|server| server.data == Data::Open)
+            && state.servers.iter().all(|server| server.data == Data::Voting)
             && (has_floor || usize::from(self.losses) < State::<N>::QUORUM)
     }
 
@@ -234,8 +236,8 @@ impl<const N: usize> fmt::Display for Fence<N> {
         if self.memory == Memory::Incarnations {
             f.write_str(", remembered")?;
         }
-        if self.openers > 1 {
-            write!(f, ", openers {}", self.openers)?;
+        if self.supervisors > 1 {
+            write!(f, ", openers {}", self.supervisors)?;
         }
         Ok(())
     }
@@ -261,7 +263,7 @@ impl<const N: usize> Fence<N> {
         let mine = &state.attempts[attempt];
         // A stale copy has the same id.
         let is_there =
-            matches!(here.data, Data::Open | Data::Copied) && !here.links[attempt].is_gone;
+            matches!(here.data, Data::Voting | Data::Copied) && !here.links[attempt].is_gone;
         if !is_there || mine.phase == Phase::Idle && !self.may_begin(state, attempt) {
             return;
         }
@@ -304,8 +306,8 @@ impl<const N: usize> Fence<N> {
         let mine = state.attempts[attempt];
         let here = &mut state.servers[server];
         here.counter = here.counter.max(number);
-        let is_witnessed = here.data == Data::Open || self.is(Mutant::NoInfo);
-        if mine.phase == Phase::Asking && number == mine.number() && is_witnessed {
+        let passes_data_loss_check = here.data == Data::Voting || self.is(Mutant::NoInfo);
+        if mine.phase == Phase::Asking && number == mine.number() && passes_data_loss_check {
             here.links[attempt].raised = Some(here.floor);
             let memory = match self.mutant {
                 Some(Mutant::FloorRemembered) => Memory::Floor,
@@ -354,71 +356,75 @@ impl<const N: usize> Fence<N> {
 
     /// An opener reads which quarantines are over, then reads the states of all servers, and then
     /// opens the servers from the first step.
-    fn opening_steps(&self, state: &State<N>, opener: usize, steps: &mut Vec<Step>) {
-        let is_reading = state.is_reading(opener);
-        let sees_any = state.servers.iter().any(|server| server.views[opener].due != Due::No);
+    fn supervisor_steps(&self, state: &State<N>, supervisor: usize, steps: &mut Vec<Step>) {
+        let is_reading = state.is_reading(supervisor);
+        let sees_any = state.servers.iter().any(|server| server.views[supervisor].due != Due::No);
         let reads_early = self.is(Mutant::EarlyRead);
-        let is_closed = state.servers.iter().any(|server| server.data != Data::Open);
+        let is_any_quarantined = state.servers.iter().any(|server| server.data != Data::Voting);
         for (server, here) in state.servers.iter().enumerate() {
-            let view = here.views[opener];
-            if here.data != Data::Open && view.due == Due::No && (!is_reading || reads_early) {
-                steps.push(Step::See { opener, server });
+            let view = here.views[supervisor];
+            if here.data != Data::Voting && view.due == Due::No && (!is_reading || reads_early) {
+                steps.push(Step::See { supervisor, server });
             }
             if view.read.is_none()
-                && (sees_any || reads_early && (is_closed || state.losses < self.losses))
-                && self.may_read(state, opener, server)
+                && (sees_any || reads_early && (is_any_quarantined || state.losses < self.losses))
+                && self.may_read(state, supervisor, server)
             {
-                steps.push(Step::Read { opener, server });
+                steps.push(Step::Read { supervisor, server });
             }
             let is_same = match view.due {
                 Due::No => false,
                 Due::Now => true,
                 Due::Earlier => self.is(Mutant::OtherQuarantine),
             };
-            if is_same && here.data != Data::Open && self.opening(state, opener).is_some() {
-                steps.push(Step::Open { opener, server });
+            if is_same
+                && here.data != Data::Voting
+                && self.quarantine_end(state, supervisor).is_some()
+            {
+                steps.push(Step::EndQuarantine { supervisor, server });
             }
         }
-        if state.is_opening(opener) {
-            steps.push(Step::Abandon { opener });
+        if state.is_ending_quarantine(supervisor) {
+            steps.push(Step::Abandon { supervisor });
         }
     }
 
     /// A server counts as lost only if its quarantine was read as over before the states were read.
-    fn may_read(&self, state: &State<N>, opener: usize, server: usize) -> bool {
+    fn may_read(&self, state: &State<N>, supervisor: usize, server: usize) -> bool {
         let here = &state.servers[server];
-        match self.read(state, opener, server) {
+        match self.read(state, supervisor, server) {
             Read::Kept { .. } => true,
             Read::Lost => {
-                here.views[opener].due == Due::Now
+                here.views[supervisor].due == Due::Now
                     || self.is(Mutant::LostUnseen) && here.quarantine == 0
             }
         }
     }
 
-    fn read(&self, state: &State<N>, opener: usize, server: usize) -> Read {
+    fn read(&self, state: &State<N>, supervisor: usize, server: usize) -> Read {
         let here = &state.servers[server];
         // An opener that read the quarantine of a server treats its data as lost.
-        let is_unwitnessed = self.is(Mutant::UnwitnessedRead) && here.views[opener].due == Due::No;
+        let is_unwitnessed =
+            self.is(Mutant::UnwitnessedRead) && here.views[supervisor].due == Due::No;
         match here.data {
             Data::Copied if !is_unwitnessed => Read::Lost,
             Data::Lost => Read::Lost,
-            Data::Open | Data::Kept | Data::Copied => {
+            Data::Voting | Data::Kept | Data::Copied => {
                 Read::Kept { highest: here.counter, floor: here.floor }
             }
         }
     }
 
-    /// The counters with which `opener` would open servers, from the states that it has read.
-    fn opening(&self, state: &State<N>, opener: usize) -> Option<Opening> {
-        let reads = state.servers.iter().map(|server| server.views[opener].read);
+    /// The counters with which `supervisor` would open servers, from the states that it has read.
+    fn quarantine_end(&self, state: &State<N>, supervisor: usize) -> Option<QuarantineEnd> {
+        let reads = state.servers.iter().map(|server| server.views[supervisor].read);
         let unread = match self.mutant {
             Some(Mutant::UntoldIsLost) => ServerState::Lost,
             _ => ServerState::Unknown,
         };
         let states: Vec<ServerState> =
             reads.map(|read| read.map_or(unread, ServerState::from)).collect();
-        let sound = opening(&states, CLOCK);
+        let sound = quarantine_end(&states, CLOCK);
         let kept = states.iter().filter_map(|state| match *state {
             ServerState::Kept { highest, .. } => Some(highest),
             _ => None,
@@ -427,22 +433,24 @@ impl<const N: usize> Fence<N> {
         let smallest = kept.min().unwrap_or_default();
         let is_known = known >= State::<N>::QUORUM;
         match self.mutant {
-            Some(Mutant::UnknownIsZero) => Some(Opening { value: 0, floor: 0 }),
+            Some(Mutant::UnknownIsZero) => Some(QuarantineEnd { value: 0, floor: 0 }),
             Some(Mutant::BelowLargest) if is_known => {
-                sound.map(|sound| Opening { value: smallest, ..sound })
+                sound.map(|sound| QuarantineEnd { value: smallest, ..sound })
             }
             Some(Mutant::FloorForgotten) if is_known => {
-                sound.map(|sound| Opening { floor: 0, ..sound })
+                sound.map(|sound| QuarantineEnd { floor: 0, ..sound })
             }
             _ => sound,
         }
     }
 
-    fn open(&self, state: &mut State<N>, opener: usize, server: usize) {
-        let Some(Opening { value, floor }) = self.opening(state, opener) else { return };
+    fn end_quarantine(&self, state: &mut State<N>, supervisor: usize, server: usize) {
+        let Some(QuarantineEnd { value, floor }) = self.quarantine_end(state, supervisor) else {
+            return;
+        };
         let ended = state.attempts_in(Phase::Returned) | state.attempts_in(Phase::Failed);
         let here = &mut state.servers[server];
-        here.data = Data::Open;
+        here.data = Data::Voting;
         here.counter = value as u8;
         here.base = value as u8;
         here.floor = floor as u8;

@@ -1,12 +1,12 @@
 //! The state of the fencing model: `N` servers, and up to four attempts to lock one key.
 
 use redlock_core::internals::fence::{Counter, is_raised};
-use redlock_core::internals::opening::ServerState;
+use redlock_core::internals::quarantine_end::ServerState;
 
 use super::super::clients::{ATTEMPTS, Clients, Set, contains, members, set_of};
 
 /// The most concurrent openings.
-pub(super) const OPENERS: usize = 2;
+pub(super) const SUPERVISORS: usize = 2;
 
 /// The most numbers that an attempt may propose.
 pub(super) const TRIES: usize = 2;
@@ -35,14 +35,14 @@ pub(super) struct Server {
     /// The attempts in progress when the data was lost. The quarantine lasts longer than they do.
     pub(super) quarantine: Set,
     pub(super) links: [Link; ATTEMPTS],
-    pub(super) views: [View; OPENERS],
+    pub(super) views: [View; SUPERVISORS],
 }
 
 /// The dataset of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Data {
     /// The counters are complete, and the id and the replication id match.
-    Open,
+    Voting,
     /// The server is in quarantine for a reason other than a loss. The highest counter was kept.
     Kept,
     /// The counters are lost.
@@ -70,7 +70,7 @@ pub(super) struct View {
 impl Server {
     /// Whether a raise to `number` can still have an effect.
     fn may_be_raised(&self, attempt: usize, number: u8) -> bool {
-        let counter = if self.data == Data::Open { self.counter } else { 0 };
+        let counter = if self.data == Data::Voting { self.counter } else { 0 };
         !self.links[attempt].is_gone && counter < number
     }
 }
@@ -180,14 +180,14 @@ impl<const N: usize> State<N> {
 
     pub(super) fn begin(floor: u8) -> Self {
         let server = Server {
-            data: Data::Open,
+            data: Data::Voting,
             counter: floor,
             floor,
             base: floor,
             familiar: 0,
             quarantine: 0,
             links: [Link::default(); ATTEMPTS],
-            views: [View::default(); OPENERS],
+            views: [View::default(); SUPERVISORS],
         };
         Self {
             servers: std::array::from_fn(|_| server.clone()),
@@ -224,12 +224,12 @@ impl<const N: usize> State<N> {
         self.servers.iter().filter(is_lost).count()
     }
 
-    pub(super) fn is_opening(&self, opener: usize) -> bool {
-        self.servers.iter().any(|server| server.views[opener] != View::default())
+    pub(super) fn is_ending_quarantine(&self, supervisor: usize) -> bool {
+        self.servers.iter().any(|server| server.views[supervisor] != View::default())
     }
 
-    pub(super) fn is_reading(&self, opener: usize) -> bool {
-        self.servers.iter().any(|server| server.views[opener].read.is_some())
+    pub(super) fn is_reading(&self, supervisor: usize) -> bool {
+        self.servers.iter().any(|server| server.views[supervisor].read.is_some())
     }
 
     /// Ends a quarantine. Attempts that may have relied on the lost data have ended by then.
@@ -302,7 +302,7 @@ impl<const N: usize> State<N> {
     }
 
     /// Removes everything without a further effect, so that equivalent states are equal.
-    pub(super) fn tidy(&mut self, tries: u8, keeps_stale_openings: bool) {
+    pub(super) fn tidy(&mut self, tries: u8, keeps_stale_quarantine_ends: bool) {
         for index in 0..ATTEMPTS {
             if self.attempts[index].tries >= tries {
                 self.end_in_vain(index);
@@ -319,15 +319,19 @@ impl<const N: usize> State<N> {
                 server.familiar = 0;
             }
         }
-        for opener in 0..OPENERS {
-            let is_of_use = self.servers.iter().any(|server| match server.views[opener].due {
+        for supervisor in 0..SUPERVISORS {
+            let is_of_use = self.servers.iter().any(|server| match server.views[supervisor].due {
                 Due::No => false,
                 Due::Now => true,
-                Due::Earlier => keeps_stale_openings,
+                Due::Earlier => keeps_stale_quarantine_ends,
             });
             // An opener with the `EarlyRead` mistake reads before any quarantine is over.
-            if !is_of_use && self.servers.iter().any(|server| server.views[opener].due != Due::No) {
-                self.servers.iter_mut().for_each(|server| server.views[opener] = View::default());
+            if !is_of_use
+                && self.servers.iter().any(|server| server.views[supervisor].due != Due::No)
+            {
+                self.servers
+                    .iter_mut()
+                    .for_each(|server| server.views[supervisor] = View::default());
             }
         }
     }

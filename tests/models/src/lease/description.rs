@@ -23,7 +23,8 @@ pub(super) fn describe(lease: &Lease, before: &State, step: &Step) -> String {
                 Phase::Idle | Phase::Asking => "",
                 Phase::Holding | Phase::Ended => ", late",
             };
-            let whose = if before.servers[server].is_open() { "" } else { ", in its quarantine," };
+            let whose =
+                if before.servers[server].is_voting() { "" } else { ", in its quarantine," };
             format!("server {}{whose} sets the key for {}{late}", server + 1, name(attempt))
         }
         Step::Prove { attempt, server } => {
@@ -65,7 +66,7 @@ pub(super) fn describe(lease: &Lease, before: &State, step: &Step) -> String {
             }
             _ => {}
         }
-        if !here.is_open() && now.is_open() {
+        if !here.is_voting() && now.is_voting() {
             description += &format!("; the quarantine of server {} ends", server + 1);
         }
     }

@@ -282,23 +282,24 @@ impl Lease {
         let is_free = here.holder.is_none();
         let is_ours = self.is_holder(here.holder, attempt);
         // An attempt begins on a server whose vote can count.
-        let may_begin = here.is_open() || self.early_ids || phase != Phase::Idle;
+        let may_begin = here.is_voting() || self.early_ids || phase != Phase::Idle;
         if is_free && !link.acquired && may_begin && self.may_arrive(state, attempt) {
             steps.push(Step::Acquire { attempt, server });
         }
         let is_alone = self.is(Mutant::RaiseFirst) || self.is(Mutant::ProvenElsewhere);
         let is_in_order = link.is_provable || is_alone && !link.acquired;
-        if phase == Phase::Asking && !link.is_proven && is_in_order && here.is_open() {
+        if phase == Phase::Asking && !link.is_proven && is_in_order && here.is_voting() {
             steps.push(Step::Prove { attempt, server });
         }
-        if link.extend == Extend::Sent && here.is_open() {
+        if link.extend == Extend::Sent && here.is_voting() {
             if is_ours {
                 steps.push(Step::Extend { attempt, server });
             } else if is_free && self.repairs && phase == Phase::Holding {
                 steps.push(Step::Miss { attempt, server });
             }
         }
-        if link.extend == Extend::Sent && !here.is_open() && self.reclaims && (is_free || is_ours) {
+        if link.extend == Extend::Sent && !here.is_voting() && self.reclaims && (is_free || is_ours)
+        {
             steps.push(Step::Reclaim { attempt, server });
         }
         if is_free && link.repair.is_some() {
@@ -397,8 +398,8 @@ impl Lease {
     fn acquire(&self, state: &mut State, attempt: usize, server: usize) {
         let here = &mut state.servers[server];
         here.put(attempt, self.ttl);
-        let is_proven = here.is_open() && self.crashes == 0 || self.is(Mutant::CountedAtZero);
-        let is_provable = here.is_open() || self.early_ids;
+        let is_proven = here.is_voting() && self.crashes == 0 || self.is(Mutant::CountedAtZero);
+        let is_provable = here.is_voting() || self.early_ids;
         let link = &mut here.links[attempt];
         link.acquired = true;
         link.is_provable = is_provable;

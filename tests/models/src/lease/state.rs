@@ -154,7 +154,7 @@ impl Server {
         self.key = Timer::default();
     }
 
-    pub(super) const fn is_open(&self) -> bool {
+    pub(super) const fn is_voting(&self) -> bool {
         !self.quarantine.is_running()
     }
 }

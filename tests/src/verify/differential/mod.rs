@@ -36,7 +36,7 @@ pub struct Differential {
     plan: Plan,
     history: Vec<String>,
     operations: u64,
-    with_entries: u64,
+    with_copies: u64,
 }
 
 impl std::fmt::Debug for Differential {
@@ -68,7 +68,7 @@ impl Differential {
             plan,
             history,
             operations,
-            with_entries: 0,
+            with_copies: 0,
         }
     }
 
@@ -80,8 +80,8 @@ impl Differential {
 
     /// How many of them ran on a server that keeps entries.
     #[must_use]
-    pub const fn operations_with_entries(&self) -> u64 {
-        self.with_entries
+    pub const fn operations_with_copies(&self) -> u64 {
+        self.with_copies
     }
 
     /// Compares until this many operations were compared.
@@ -165,8 +165,8 @@ impl Differential {
             let Some(at) = differs.filter(|_| answers.len() == double_answers.len()) else {
                 self.double = double;
                 self.operations += batch.len() as u64;
-                if state.is_some_and(|state| state.keeps_entries) {
-                    self.with_entries += batch.len() as u64;
+                if state.is_some_and(|state| state.keeps_copies) {
+                    self.with_copies += batch.len() as u64;
                 }
                 self.hold_the_sweep_back().await;
                 return self.adopt_times(tolerance).await;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fastrand::Rng;
 use redlock_core::config::{CheckPolicy, Group, Safety, ServerCheck};
-use redlock_core::internals::differential::{Op, OpenReason, Request, Stage};
+use redlock_core::internals::differential::{Op, QuarantineEndReason, Request, Stage};
 use redlock_core::locks::Token;
 use redlock_core::{Config, Key};
 
@@ -180,7 +180,9 @@ impl Plan {
 
     /// A command about the server itself.
     fn about_state(&mut self) -> Request {
-        let reason = [OpenReason::Due, OpenReason::Kept, OpenReason::New][self.rng.usize(..3)];
+        let reason =
+            [QuarantineEndReason::Due, QuarantineEndReason::Kept, QuarantineEndReason::New]
+                [self.rng.usize(..3)];
         let stage =
             [Stage::None, Stage::Previous(3), Stage::Both, Stage::Next][self.rng.usize(..4)];
         let op = match self.rng.u8(..10) {
@@ -188,11 +190,25 @@ impl Plan {
             8 => Op::RefusePrevious,
             9 => Op::AcceptNext { value: self.number(), floor: self.number() * self.rng.u64(..2) },
             // The number of a quarantine that does not exist.
-            2 => Op::Open { number: 1, longest: 0, value: self.number(), floor: 0, reason, stage },
+            2 => Op::EndQuarantine {
+                number: 1,
+                longest: 0,
+                value: self.number(),
+                floor: 0,
+                reason,
+                stage,
+            },
             // Zero stands for the number of the present quarantine.
             _ => {
                 let floor = self.number() * self.rng.u64(..2);
-                Op::Open { number: 0, longest: 0, value: self.number(), floor, reason, stage }
+                Op::EndQuarantine {
+                    number: 0,
+                    longest: 0,
+                    value: self.number(),
+                    floor,
+                    reason,
+                    stage,
+                }
             }
         };
         Request { op, ..self.random_command() }

@@ -12,7 +12,7 @@ pub enum Mistake {
     /// M2: the replication id behind the votes is not compared.
     IgnoresReplication,
     /// M3: a server that lost its counters opens with zeros.
-    OpensAtZero,
+    EndsQuarantineAtZero,
     /// M4: a server that lost its data votes immediately.
     NoQuarantine,
     /// M5: the quarantine lasts half of the longest time to live.
@@ -55,7 +55,7 @@ impl Mistake {
     pub const ALL: [Self; 20] = [
         Self::CountsUnraised,
         Self::IgnoresReplication,
-        Self::OpensAtZero,
+        Self::EndsQuarantineAtZero,
         Self::NoQuarantine,
         Self::ShortQuarantine,
         Self::HalfDrift,
@@ -81,7 +81,7 @@ impl Mistake {
         match self {
             Self::CountsUnraised => "m1",
             Self::IgnoresReplication => "m2",
-            Self::OpensAtZero => "m3",
+            Self::EndsQuarantineAtZero => "m3",
             Self::NoQuarantine => "m4",
             Self::ShortQuarantine => "m5",
             Self::HalfDrift => "m6",
@@ -107,7 +107,7 @@ impl Mistake {
         Some(match self {
             Self::CountsUnraised => Mutant::CountsUnraised,
             Self::IgnoresReplication => Mutant::IgnoresReplication,
-            Self::OpensAtZero => Mutant::OpensAtZero,
+            Self::EndsQuarantineAtZero => Mutant::EndsQuarantineAtZero,
             Self::NoQuarantine => Mutant::NoQuarantine,
             Self::ShortQuarantine => Mutant::ShortQuarantine,
             Self::OneToken => Mutant::OneToken,

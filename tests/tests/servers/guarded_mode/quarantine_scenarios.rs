@@ -9,7 +9,7 @@ use std::time::Duration;
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, cmd};
 use redlock_core::clock::Moment;
-use redlock_core::internals::differential::{Op, OpenReason, Request, Stage, Wire};
+use redlock_core::internals::differential::{Op, QuarantineEndReason, Request, Stage, Wire};
 use redlock_core::internals::scenario::{Caller, Double, Script, script};
 use redlock_core::{Config, Key};
 use redlock_tests::RedisServer;
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// The real key expires by the real clock, so its lifetime is compared in hours.
-    async fn holder(&mut self, of_entry: bool) -> (String, String) {
+    async fn holder(&mut self, of_copy: bool) -> (String, String) {
         let describe = |holder: Option<(String, u64)>| match holder {
             Some((token, left)) => {
                 format!("{} for {}h", token.split_once(':').unwrap().0, left.div_ceil(HOUR))
@@ -300,15 +300,15 @@ impl World {
         let token: Option<String> = self.redis(&["GET", "lock"]).await;
         let left: i64 = self.redis(&["PTTL", "lock"]).await;
         let line: Option<String> = self.redis(&["HGET", "record", "entries:e117"]).await;
-        let entry = line.and_then(|line| {
+        let copy = line.and_then(|line| {
             let (ends, token) = line.strip_suffix(" lock\n")?.split_once(' ')?;
             Some((token.to_owned(), ends.parse::<u64>().unwrap().checked_sub(self.clock())?))
         });
         let key = token.map(|token| (token, left.unsigned_abs()));
-        let [own_key, own_entry] =
-            self.double.key_and_entry(&Key::new("lock").unwrap(), self.clock() * 1_000);
-        if of_entry {
-            (describe(entry), describe(own_entry))
+        let [own_key, own_copy] =
+            self.double.key_and_copy(&Key::new("lock").unwrap(), self.clock() * 1_000);
+        if of_copy {
+            (describe(copy), describe(own_copy))
         } else {
             (describe(key), describe(own_key))
         }
@@ -401,13 +401,13 @@ fn request(command: &[&str]) -> Request {
     let mut words = Words::of(&command[1..]);
     let op = match command[0] {
         "read" => Op::ReadState,
-        "open" => Op::Open {
+        "open" => Op::EndQuarantine {
             number: words.quarantine(),
             reason: match words.take("reason") {
-                Some("due") => OpenReason::Due,
-                Some("kept") => OpenReason::Kept,
-                Some("fresh") => OpenReason::Fresh,
-                Some("new") => OpenReason::New,
+                Some("due") => QuarantineEndReason::Due,
+                Some("kept") => QuarantineEndReason::Kept,
+                Some("fresh") => QuarantineEndReason::Fresh,
+                Some("new") => QuarantineEndReason::New,
                 other => panic!("unknown reason {other:?}"),
             },
             longest: words.take("longest").map_or(0, millis),

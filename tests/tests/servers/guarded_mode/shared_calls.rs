@@ -4,7 +4,7 @@
 use futures_util::future::join_all;
 use redlock_core::locks::Released;
 use redlock_core::{Key, Redlock};
-use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_entries, provision};
+use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_copies, provision};
 
 use super::settings;
 
@@ -15,10 +15,10 @@ fn keys() -> Vec<String> {
     special.into_iter().chain((1..=36).map(|number| format!("app:{number}"))).collect()
 }
 
-async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
+async fn with_copies(server: &RedisServer, url: &str) -> Redlock {
     let redlock = Redlock::new(settings(&[url], LONG_TTL).build().unwrap());
     provision(&redlock).await;
-    keep_entries([server], &redlock).await;
+    keep_copies([server], &redlock).await;
     // The server learns the script.
     redlock.lock("app:first").renew(false).wait(HANG).await.unwrap().release().await;
     redlock
@@ -27,7 +27,7 @@ async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
 #[tokio::test]
 async fn locks_that_are_taken_together_share_a_script_and_outlast_their_eviction() {
     let server = RedisServer::start().await;
-    let holder = with_entries(&server, &server.url()).await;
+    let holder = with_copies(&server, &server.url()).await;
     let keys = keys();
     let rival = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     all_vote(&rival).await;
@@ -67,7 +67,7 @@ async fn a_key_that_is_forbidden_or_taken_denies_no_other_lock_of_its_batch() {
     let user = "user locker on >s3cret resetchannels ~app:* ~{redlock}* +@all";
     let server = RedisServer::options().acl(user).start().await;
     let url = format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
-    let redlock = with_entries(&server, &url).await;
+    let redlock = with_copies(&server, &url).await;
 
     server.run(&["HSET", "app:hash", "of", "another program"]).await;
     for odd in ["other:forbidden", "app:hash"] {
@@ -88,7 +88,7 @@ async fn a_key_that_is_forbidden_or_taken_denies_no_other_lock_of_its_batch() {
 #[tokio::test]
 async fn a_full_server_grants_no_lock_of_a_batch() {
     let server = RedisServer::start().await;
-    let redlock = with_entries(&server, &server.url()).await;
+    let redlock = with_copies(&server, &server.url()).await;
     let keys = keys();
 
     server.config_set("maxmemory", "1").await;

@@ -59,12 +59,15 @@ async fn reads_of_the_state_extensions_and_reclaims_do_not_send_the_script() {
         eventually(HANG, "an extension", async || guard.extend(max_ttl).await).await;
     };
 
-    let open = bytes_per_call(&fleet[0], 3, extend).await;
+    let voting = bytes_per_call(&fleet[0], 3, extend).await;
     fleet[0].run(&["FLUSHALL"]).await;
     quarantined(&redlock).await;
-    let closed = bytes_per_call(&fleet[0], 10, extend).await;
+    let quarantined = bytes_per_call(&fleet[0], 10, extend).await;
 
-    assert!(open.max(closed) < MOST_BYTES_PER_CALL, "open: {open}, in quarantine: {closed}");
+    assert!(
+        voting.max(quarantined) < MOST_BYTES_PER_CALL,
+        "open: {voting}, in quarantine: {quarantined}"
+    );
 }
 
 #[tokio::test]

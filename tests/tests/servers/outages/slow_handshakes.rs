@@ -102,8 +102,8 @@ async fn a_slow_server_is_reached_with_few_handshakes() {
 async fn handshakes_get_rarer_and_an_idle_standby_adds_none() {
     let (_server, proxy, redlock) = with_tls().await;
     redlock.lock("order").wait(HANG).await.unwrap().release().await;
-    let has_standby = async || proxy.accepted() >= 6 && proxy.connections() == 2;
-    eventually(HANG, "the standby", has_standby).await;
+    let has_watchdog = async || proxy.accepted() >= 6 && proxy.connections() == 2;
+    eventually(HANG, "the standby", has_watchdog).await;
 
     proxy.blackhole();
     let before = proxy.accepted();

@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::route::{Hint, ServerPicker};
-use super::{CallError, Command, LineId, Reply};
+use super::{CallError, Command, PipelineId, Reply};
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
 use crate::client::resp::Frame;
@@ -80,16 +80,16 @@ pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
 /// The result of a call. `Ok(None)` if it was not sent, because `Call::only` names a connection
 /// that has been replaced.
-pub(super) type CallResult = Result<Option<(LineId, Reply)>, CallError>;
+pub(super) type CallResult = Result<Option<(PipelineId, Reply)>, CallError>;
 
 type ReplySender = oneshot::Sender<CallResult>;
 
-/// The next `LineId`. The counter is global, so that ids stay unique when a driver is replaced.
-static LINES: AtomicU64 = AtomicU64::new(0);
+/// The next `PipelineId`. The counter is global, so that ids stay unique when a driver is replaced.
+static PIPELINES: AtomicU64 = AtomicU64::new(0);
 
 pub(super) struct Call {
     pub(super) command: Command,
-    pub(super) only: Option<LineId>,
+    pub(super) only: Option<PipelineId>,
     pub(super) answer: ReplySender,
 }
 
@@ -99,9 +99,9 @@ pub(super) struct Driver {
     held: Option<Call>,
     picker: ServerPicker,
     hint: Hint,
-    current: Option<Line>,
+    current: Option<Pipeline>,
     /// Connections that were replaced, but on which callers still wait for replies.
-    retired: Vec<Line>,
+    retired: Vec<Pipeline>,
     attempt: Option<BoxFuture<'static, (ServerPicker, Result<PrimaryConnection, Cause>)>>,
     /// When the latest attempt to connect began.
     attempted_at: Option<Instant>,
@@ -120,8 +120,8 @@ enum Stall {
 }
 
 /// A connection, and the callers that wait for its replies.
-struct Line {
-    id: LineId,
+struct Pipeline {
+    id: PipelineId,
     connection: PrimaryConnection,
     awaited: VecDeque<ReplySender>,
     /// When the server's current silence began: at its last reply, or at the call that ended an
@@ -165,7 +165,9 @@ impl Driver {
                 () = &mut tick => {}
             }
             *waiting_since.lock() = None;
-            self.retired.extract_if(.., |line| !line.has_callers()).for_each(Line::abandon);
+            self.retired
+                .extract_if(.., |pipeline| !pipeline.has_callers())
+                .for_each(Pipeline::abandon);
             self.connect_if_due();
             for _ in 0..MAX_CALLS {
                 let Some(call) = self.next_call() else { break };
@@ -175,12 +177,12 @@ impl Driver {
                 }
             }
         }
-        self.current.into_iter().chain(self.retired).for_each(Line::abandon);
+        self.current.into_iter().chain(self.retired).for_each(Pipeline::abandon);
     }
 
     fn has_calls(&self) -> bool {
-        let mut lines = self.current.iter().chain(&self.retired);
-        !self.queue.is_empty() || self.held.is_some() || lines.any(Line::has_callers)
+        let mut pipelines = self.current.iter().chain(&self.retired);
+        !self.queue.is_empty() || self.held.is_some() || pipelines.any(Pipeline::has_callers)
     }
 
     /// Returns `Ready` when a reply or a call has arrived, a connection has ended, or an attempt to
@@ -188,20 +190,21 @@ impl Driver {
     fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut has_news = false;
         // Look for silence before reading, because the reply that ends a stall would hide it.
-        if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
+        if let Some(silent) = self.current.take_if(|pipeline| pipeline.is_silent()) {
             self.hint = Hint::Elsewhere;
             self.note_silence();
             self.retired.push(silent);
             has_news = true;
         }
-        let ended = self.retired.extract_if(.., |line| line.receive(cx, |_| {}).is_err());
-        ended.for_each(Line::abandon);
+        let ended = self.retired.extract_if(.., |pipeline| pipeline.receive(cx, |_| {}).is_err());
+        ended.for_each(Pipeline::abandon);
         // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the
         // Redis user may lack the permission.
-        let is_polled = |line: &Line| !line.awaited.is_empty() || !self.picker.server().has_pool();
-        if let Some(mut line) = self.current.take_if(|line| is_polled(line)) {
+        let is_polled =
+            |pipeline: &Pipeline| !pipeline.awaited.is_empty() || !self.picker.server().has_pool();
+        if let Some(mut pipeline) = self.current.take_if(|pipeline| is_polled(pipeline)) {
             let mut hint = Hint::None;
-            let received = line.receive(cx, |reply| {
+            let received = pipeline.receive(cx, |reply| {
                 has_news = true;
                 if let Err(CallError::Server { code, message }) = reply {
                     self.picker.read_hint(code, message, &mut hint);
@@ -209,9 +212,9 @@ impl Driver {
             });
             has_news |= received.is_err();
             if received.is_ok() {
-                self.keep(line, hint);
+                self.keep(pipeline, hint);
             } else {
-                line.abandon();
+                pipeline.abandon();
             }
         }
         if let Some(Poll::Ready((picker, opened))) =
@@ -237,22 +240,22 @@ impl Driver {
         }
     }
 
-    /// Puts `line` back as the current connection, unless its server has redirected us. If the
+    /// Puts `pipeline` back as the current connection, unless its server has redirected us. If the
     /// server is not a working primary, the connection expires, provided that it has been open for
     /// at least [`RETRY_AFTER`].
-    fn keep(&mut self, mut line: Line, hint: Hint) {
+    fn keep(&mut self, mut pipeline: Pipeline, hint: Hint) {
         match hint {
             Hint::Redirect(_) => {
                 self.hint = hint;
-                return self.retired.push(line);
+                return self.retired.push(pipeline);
             }
-            Hint::Elsewhere if line.opened_at.elapsed() >= RETRY_AFTER => {
+            Hint::Elsewhere if pipeline.opened_at.elapsed() >= RETRY_AFTER => {
                 self.hint = hint;
-                line.expires_at = Some(Instant::now());
+                pipeline.expires_at = Some(Instant::now());
             }
             Hint::Elsewhere | Hint::None => {}
         }
-        self.current = Some(line);
+        self.current = Some(pipeline);
     }
 
     fn connect_if_due(&mut self) {
@@ -260,8 +263,8 @@ impl Driver {
         let is_due = match &self.current {
             // Replace a connection shortly before it expires. The connections of a pool expire
             // after a few seconds, so they are replaced only when a call is waiting.
-            Some(line) => {
-                line.expires_within(REPLACEMENT_LEAD)
+            Some(pipeline) => {
+                pipeline.expires_within(REPLACEMENT_LEAD)
                     && (is_needed || !self.picker.server().has_pool())
             }
             None => is_needed,
@@ -296,8 +299,8 @@ impl Driver {
                 // name was looked up at that time.
                 let expires_at = self.picker.max_age().map(|age| begun_at + age);
                 let awaited = VecDeque::new();
-                let line = Line {
-                    id: LineId(LINES.fetch_add(1, Ordering::Relaxed)),
+                let pipeline = Pipeline {
+                    id: PipelineId(PIPELINES.fetch_add(1, Ordering::Relaxed)),
                     connection,
                     awaited,
                     heard_at: now,
@@ -305,7 +308,7 @@ impl Driver {
                     expires_at,
                     has_warned: false,
                 };
-                self.retired.extend(current.replace(line));
+                self.retired.extend(current.replace(pipeline));
             }
             (Err(error), Some(old)) => {
                 // Keep using the old connection until the next attempt. An attempt can end very
@@ -342,9 +345,11 @@ impl Driver {
         };
         match &mut self.current {
             _ if call.answer.is_closed() => {}
-            Some(line) if line.awaited.len() >= MAX_CALLS => return Some(call),
-            Some(line) if !line.expires_within(Duration::ZERO) || waited >= REPLACEMENT_WAIT => {
-                line.send(call)
+            Some(pipeline) if pipeline.awaited.len() >= MAX_CALLS => return Some(call),
+            Some(pipeline)
+                if !pipeline.expires_within(Duration::ZERO) || waited >= REPLACEMENT_WAIT =>
+            {
+                pipeline.send(call)
             }
             None if waited >= CONNECT_WAIT => {
                 let late = CallError::NotSent(
@@ -359,7 +364,7 @@ impl Driver {
     }
 }
 
-impl Line {
+impl Pipeline {
     fn expires_within(&self, time: Duration) -> bool {
         self.expires_at.is_some_and(|at| at <= Instant::now() + time)
     }

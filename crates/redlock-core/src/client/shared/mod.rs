@@ -65,7 +65,7 @@ struct Task {
 /// Identifies one of the successive connections of a [`SharedConnection`]. Callers need to tell
 /// them apart, because each new connection may reach another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LineId(u64);
+pub struct PipelineId(u64);
 
 /// A successful reply of the server.
 #[derive(Debug, PartialEq, Eq)]
@@ -192,9 +192,9 @@ impl SharedConnection {
     /// If the future is dropped, the command may or may not run.
     pub async fn call_on(
         &self,
-        only: Option<LineId>,
+        only: Option<PipelineId>,
         command: &Command,
-    ) -> Result<Option<(LineId, Reply)>, CallError> {
+    ) -> Result<Option<(PipelineId, Reply)>, CallError> {
         // A node that answers with a redirect has not run the command, so the command can be sent
         // again. Up to two redirects are followed, because the next connection can reach a wrong
         // node too if the driver began to open it before the hash slot moved.
@@ -207,7 +207,7 @@ impl SharedConnection {
         self.send(only, command).await
     }
 
-    async fn send(&self, only: Option<LineId>, command: &Command) -> CallResult {
+    async fn send(&self, only: Option<PipelineId>, command: &Command) -> CallResult {
         let (answer, answered) = oneshot::channel();
         let call = Call { command: command.clone(), only, answer };
         let queued = self.queue()?.send_timeout(call, CONNECT_WAIT).await;

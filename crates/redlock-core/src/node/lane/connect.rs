@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::late::{CaughtUp, LateLink, Outcome};
 use super::link::{Connector, Link};
-use super::standby_delay::StandbyDelay;
+use super::watchdog_delay::WatchdogDelay;
 use super::{Failure, Lane};
 use crate::cause::{Cause, CauseKind};
 
@@ -115,7 +115,7 @@ impl<C: Connector> Lane<C> {
 
     /// Opens a new connection.
     async fn open(&self) -> Result<Connected<C::Link>, Cause> {
-        let delay = self.delay_for_standby();
+        let delay = self.delay_for_watchdog();
         let began = Instant::now();
         if let Some(delay) = delay {
             delay.attempt_begins();
@@ -132,7 +132,7 @@ impl<C: Connector> Lane<C> {
     /// Goes back to a connection that has caught up.
     fn resume(&self, caught_up: CaughtUp<C::Link>) -> Connected<C::Link> {
         self.deadline.allow_for(caught_up.late_by);
-        if let Some(delay) = self.delay_for_standby() {
+        if let Some(delay) = self.delay_for_watchdog() {
             delay.caught_up();
         }
         // A server that is always too late catches up again and again. Its time for handshakes has
@@ -151,10 +151,10 @@ impl<C: Connector> Lane<C> {
 
     /// Returns the delay that keeps the standby from connecting while this lane tries to connect.
     /// Returns `None` for the lane of the standby itself.
-    fn delay_for_standby(&self) -> Option<&StandbyDelay> {
-        if self.is_standby {
+    fn delay_for_watchdog(&self) -> Option<&WatchdogDelay> {
+        if self.is_watchdog {
             return None;
         }
-        self.connector.standby_delay()
+        self.connector.watchdog_delay()
     }
 }

@@ -111,7 +111,7 @@ impl<C: Connector> Driver<C> {
             if self.failures == 0 && !reconnects && !lane.wait_for_work().await {
                 return;
             }
-            if lane.is_standby && !lane.wait_for_other_lanes(&mut late).await {
+            if lane.is_watchdog && !lane.wait_for_other_lanes(&mut late).await {
                 return;
             }
             let due_at = Instant::now() + lane.connect_deadline;

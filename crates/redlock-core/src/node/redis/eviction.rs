@@ -8,7 +8,7 @@
 //! accept evictions ignore that quarantine.
 //!
 //! The quarantine leaves a *notice* in the server record. From then on each lock has an
-//! [entry](super::entries), so further evictions do not matter, and batches read the notice instead
+//! [entry](super::lock_copies), so further evictions do not matter, and batches read the notice instead
 //! of the count. Under an `allkeys-*` policy, only this read notices that the server has evicted
 //! its record, and all entries with it. The model shows a lost notice through a process that
 //! replaces it (`model --mutant M84`).

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::client::PrimaryConnection;
-use crate::client::primary::fixed_address::proofs::misses_a_replica;
+use crate::client::primary::fixed_address::confirmations::misses_a_replica;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, CheckedServer, Checks, Config, Safety, ServerCheck};
 

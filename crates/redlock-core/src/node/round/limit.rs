@@ -2,7 +2,7 @@
 //!
 //! Each server has its own, shorter deadline. But the timer of that deadline runs on the runtime of
 //! the connection, which the application may block, or leave idle between two calls of `block_on`.
-//! So the [standby](crate::lock::standby) checks all waiting callers periodically. A timer for each
+//! So the [standby](crate::lock::watchdog) checks all waiting callers periodically. A timer for each
 //! caller would cost more than any other part of a lock.
 
 use std::mem::replace;

@@ -2,7 +2,7 @@
 //!
 //! The quarantine script returns a [`State`]: an [`Incarnation`] if the server votes, or a
 //! [`Quarantine`]. Each connection stores its latest [`Report`] in the [`States`] of the group,
-//! where the [opener](crate::recovery::opener) finds it.
+//! where the [opener](crate::supervisor::end_quarantine) finds it.
 //!
 //! The *lifetime* of a lock is its TTL plus the margins for clock drift and failovers. The top of
 //! `quarantine.lua` has a worked example of the lifetimes that a server stores.
@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use twox_hash::XxHash3_64;
 
 use self::events::{Kind, log, log_lengths, log_memory};
+use super::config_acceptance::ConfigAcceptances;
 use super::memory_use::MemoryUse;
 use super::observed::{Observed, ServerClock};
 use super::report::{Quarantine, Reason};
-use super::standing::Standings;
 use crate::clock::millis;
 use crate::fencing::Proposals;
 use crate::protocol::answer::Vote;
@@ -55,10 +55,10 @@ impl State {
 
     /// Whether operations on locks also have to use their entries: the copies in the server record
     /// that survive an eviction.
-    pub(crate) fn keeps_entries(&self) -> bool {
+    pub(crate) fn keeps_copies(&self) -> bool {
         match self {
             Self::Voting(incarnation) => incarnation.notice.is_some(),
-            Self::Quarantined(quarantine) => quarantine.may_have_entries,
+            Self::Quarantined(quarantine) => quarantine.may_have_copies,
             Self::Refused(_) => false,
         }
     }
@@ -214,12 +214,12 @@ pub(crate) struct States {
     /// Notified when the state of a server changes.
     changed: Notify,
     proposals: Proposals,
-    standings: Standings,
+    config_acceptances: ConfigAcceptances,
     /// For each server, whether a warning has been logged that its memory is nearly full.
     nearly_full: Box<[AtomicBool]>,
-    /// A copy of [`State::keeps_entries`] for each server, so that calls can read it without
+    /// A copy of [`State::keeps_copies`] for each server, so that calls can read it without
     /// locking `reports`.
-    keep_entries: Box<[AtomicBool]>,
+    keep_copies: Box<[AtomicBool]>,
 }
 
 impl States {
@@ -231,9 +231,9 @@ impl States {
             quarantine,
             changed: Notify::new(),
             proposals: Proposals::new(quarantine),
-            standings: Standings::new(servers),
+            config_acceptances: ConfigAcceptances::new(servers),
             nearly_full: (0..servers).map(|_| AtomicBool::default()).collect(),
-            keep_entries: (0..servers).map(|_| AtomicBool::default()).collect(),
+            keep_copies: (0..servers).map(|_| AtomicBool::default()).collect(),
         })
     }
 
@@ -241,8 +241,8 @@ impl States {
         &self.proposals
     }
 
-    pub(crate) fn standings(&self) -> &Standings {
-        &self.standings
+    pub(crate) fn config_acceptances(&self) -> &ConfigAcceptances {
+        &self.config_acceptances
     }
 
     /// The last report of a server.
@@ -292,8 +292,8 @@ pub(crate) struct ReportSink {
 
 impl ReportSink {
     /// Whether the last report on any connection to the server says that locks have entries.
-    pub(crate) fn keeps_entries(&self) -> bool {
-        self.states.keep_entries.get(self.server).is_some_and(|keeps| keeps.load(Ordering::Relaxed))
+    pub(crate) fn keeps_copies(&self) -> bool {
+        self.states.keep_copies.get(self.server).is_some_and(|keeps| keeps.load(Ordering::Relaxed))
     }
 
     /// Records a report, unless a newer report of the server is already stored.
@@ -305,8 +305,8 @@ impl ReportSink {
             return;
         }
         states.follow_clock(*server, &report);
-        if let Some(keeps_entries) = states.keep_entries.get(*server) {
-            keeps_entries.store(report.state.keeps_entries(), Ordering::Relaxed);
+        if let Some(keeps_copies) = states.keep_copies.get(*server) {
+            keeps_copies.store(report.state.keeps_copies(), Ordering::Relaxed);
         }
         let now = report.state.clone();
         let before = last.replace(report).map(|before| before.state);

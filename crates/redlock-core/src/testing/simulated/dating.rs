@@ -5,7 +5,7 @@
 //! lasts one `max_ttl`.
 
 use super::server::{Accepted, Server, SimulatedState};
-use crate::protocol::op::{Op, OpenReason};
+use crate::protocol::op::{Op, QuarantineEndReason};
 use crate::quarantine::parameters::QuarantineParameters;
 use crate::quarantine::state::State;
 
@@ -17,8 +17,8 @@ pub(in crate::testing) struct Dating {
     /// Only that connection found the script missing, and so knows that the server has granted no
     /// lock since its start.
     canary_loaded_by: Option<i64>,
-    /// The number of quarantines that ended by [`OpenReason::Fresh`].
-    pub(in crate::testing) early_openings: usize,
+    /// The number of quarantines that ended by [`QuarantineEndReason::Fresh`].
+    pub(in crate::testing) early_quarantine_ends: usize,
 }
 
 impl SimulatedState {
@@ -37,7 +37,7 @@ impl SimulatedState {
     }
 
     /// Runs a command about the server's state. If the command ends a quarantine early, this
-    /// increments `early_openings`.
+    /// increments `early_quarantine_ends`.
     pub(super) fn run_counted(
         &mut self,
         parameters: &QuarantineParameters,
@@ -46,8 +46,9 @@ impl SimulatedState {
     ) -> State {
         let voted = self.dataset.votes();
         let state = self.dataset.state(parameters, op, micros);
-        let is_early = matches!(op, Op::Open { reason: OpenReason::Fresh, .. });
-        self.dating.early_openings += usize::from(is_early && !voted && self.dataset.votes());
+        let is_early = matches!(op, Op::EndQuarantine { reason: QuarantineEndReason::Fresh, .. });
+        self.dating.early_quarantine_ends +=
+            usize::from(is_early && !voted && self.dataset.votes());
         state
     }
 }

@@ -19,7 +19,7 @@ use super::shed::last_return_of_older;
 use super::timer::sleep;
 use crate::BoxFuture;
 use crate::lock::backlog::AFTER_DISCONNECT;
-use crate::lock::counters::Stop;
+use crate::lock::counters::CancelReason;
 use crate::lock::request_state::RequestState;
 
 /// Polls a handler in the task of its request. If the request is dropped under a lock, the handler
@@ -86,25 +86,26 @@ impl<'s> Droppable<'s> {
             return;
         }
         // An inner layer gives the handler no more time than an outer one has left.
-        let left_at = request.left_at().unwrap_or_else(Instant::now);
-        request.held().left_at = Some(left_at);
+        let disconnected_at = request.disconnected_at().unwrap_or_else(Instant::now);
+        request.held().disconnected_at = Some(disconnected_at);
         // This precedes the task, whose first poll may read the request body on another thread.
         request.note_drop();
-        let finishing: BoxFuture<()> = Box::pin(finish(Arc::clone(request), left_at, handling));
+        let finishing: BoxFuture<()> =
+            Box::pin(finish(Arc::clone(request), disconnected_at, handling));
         self.span.in_scope(|| request.settings.state.detached.spawn(finishing));
     }
 }
 
 /// Runs a moved handler until it returns, or has to be stopped.
-async fn finish(request: Arc<RequestState>, left_at: Instant, mut handling: BoxFuture<()>) {
-    let stop = tokio::select! {
+async fn finish(request: Arc<RequestState>, disconnected_at: Instant, mut handling: BoxFuture<()>) {
+    let cancel_reason = tokio::select! {
         biased;
-        stop = until_cut(&request, handling.as_mut()) => stop,
-        () = end_of_time(&request, left_at) => Some(Stop::Abandoned),
+        cancel_reason = until_truncated(&request, handling.as_mut()) => cancel_reason,
+        () = end_of_time(&request, disconnected_at) => Some(CancelReason::Abandoned),
     };
-    if let Some(stop) = stop {
+    if let Some(cancel_reason) = cancel_reason {
         // `Running` keeps the keys, unless the handler has returned or goes on in an inner task.
-        request.held().stop = Some(stop);
+        request.held().cancel_reason = Some(cancel_reason);
     }
     drop(handling);
 }
@@ -112,15 +113,19 @@ async fn finish(request: Arc<RequestState>, left_at: Instant, mut handling: BoxF
 /// Polls work whose client has disconnected, and returns a reason to stop it if its request body
 /// fails. That may happen before or after the disconnect. Either way the work runs to its next await,
 /// as it would without this layer, so that it can return its error.
-pub(super) async fn until_cut(
+pub(super) async fn until_truncated(
     request: &RequestState,
     mut work: Pin<&mut (dyn Future<Output = ()> + Send + '_)>,
-) -> Option<Stop> {
+) -> Option<CancelReason> {
     poll_fn(|cx| {
-        if !request.is_body_cut() && work.as_mut().poll(cx).is_ready() {
+        if !request.is_body_truncated() && work.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
-        if request.is_body_cut() { Poll::Ready(Some(Stop::CutBody)) } else { Poll::Pending }
+        if request.is_body_truncated() {
+            Poll::Ready(Some(CancelReason::TruncatedBody))
+        } else {
+            Poll::Pending
+        }
     })
     .await
 }

@@ -19,7 +19,7 @@ use crate::last_warning::warn_if_due;
 use crate::lock::request_state::RequestState;
 use crate::lock::settings::Disconnect;
 use crate::rejection::RejectionKind;
-use crate::work::{Mark, REPLAYED, has_timeout_status};
+use crate::work::{REPLAYED, ResponseMark, has_timeout_status};
 
 /// Keeps the keys if a timeout may have produced this response.
 pub(in crate::lock) fn keep_keys_after_response(
@@ -33,7 +33,7 @@ pub(in crate::lock) fn keep_keys_after_response(
     }
     let is_rejection = extensions.get::<RejectionKind>().is_some();
     let is_replay = headers.contains_key(REPLAYED);
-    if !is_rejection && !is_replay && !Mark::is_from_handler(headers, extensions) {
+    if !is_rejection && !is_replay && !ResponseMark::is_from_handler(headers, extensions) {
         keep_keys(request);
     }
 }

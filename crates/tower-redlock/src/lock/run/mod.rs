@@ -11,22 +11,22 @@
 //! | [`finish`] | lets a handler outlive its client, and ends its time |
 //! | [`stream`] | follows a response stream that is dropped before its end |
 //! | [`inner_timeout`] | keeps the keys of a handler that a timeout inside of the layer has cancelled |
-//! | [`stop`] | keeps the keys of work that was stopped halfway, and reports it |
+//! | [`cancel`] | keeps the keys of work that was stopped halfway, and reports it |
 
+mod cancel;
 mod fate;
 mod finish;
 mod inner_timeout;
 mod shed;
-mod stop;
 mod stream;
 mod timer;
 mod wait;
 mod watch;
 
+pub(super) use self::cancel::{Running, cancel_work, warn_of_abandoned};
 pub(super) use self::finish::{FinishOnDrop, LimitAfterDisconnect};
 pub(super) use self::inner_timeout::{keep_keys_after_error, keep_keys_after_response};
-pub(super) use self::shed::{Client, pass_trial_on, take_turn};
-pub(super) use self::stop::{Running, stop_work, warn_of_abandoned};
+pub(super) use self::shed::{Client, admit_or_shed, pass_trial_on};
 pub(super) use self::stream::DroppedStream;
 pub(crate) use self::stream::ReadOn;
 pub(super) use self::wait::{Wait, outside_of_limits, until_ready};

@@ -77,7 +77,7 @@ pub(in crate::lock) async fn outside_of_limits<T>(
     let rejection = tokio::select! {
         biased;
         result = waiting, if may_wait != Some(Duration::ZERO) => return result,
-        () = client_leaves(request), if wait.ends_with_client() => Rejection::closing(),
+        () = client_disconnects(request), if wait.ends_with_client() => Rejection::closing(),
         () = end_of(may_wait) => Rejection::waited_too_long(),
     };
     Err(request.reject_lost(rejection))
@@ -85,8 +85,9 @@ pub(in crate::lock) async fn outside_of_limits<T>(
 
 /// Resolves once a layer has moved the request to a task, which polls it at once. A wait in the
 /// task of an inner `Detach` layer may miss that, and then goes on, as that policy allows.
-async fn client_leaves(request: &RequestState) {
-    poll_fn(|_| if request.left_at().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
+async fn client_disconnects(request: &RequestState) {
+    poll_fn(|_| if request.disconnected_at().is_some() { Poll::Ready(()) } else { Poll::Pending })
+        .await;
 }
 
 async fn end_of(may_wait: Option<Duration>) {

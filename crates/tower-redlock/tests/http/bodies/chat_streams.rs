@@ -21,7 +21,7 @@ use tower::ServiceExt;
 use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::{Locked, RedlockLayer};
 
-use crate::support::{AFTER_STOP, Gate, send};
+use crate::support::{AFTER_CANCELLATION, Gate, send};
 use crate::{AccountId, is_held};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ async fn nested_layers_share_one_second_and_then_keep_their_keys() {
 
         assert_eq!(chat.saved(), 0, "{case}");
         assert!(is_held(&redlock, KEY).await, "{case}");
-        sleep(AFTER_STOP).await;
+        sleep(AFTER_CANCELLATION).await;
     }
 }
 
@@ -173,10 +173,10 @@ async fn a_stream_that_loses_its_lock_within_the_second_is_stopped_at_once() {
     let limited = until_body_ends(&redlock, KEY).max_hold(SECOND / 2).unwrap();
 
     drop(read_last_event(post(async move || done_and_then(pass())).layer(limited)).await);
-    let left_at = Instant::now();
+    let disconnected_at = Instant::now();
     gate.dropped().await;
 
-    assert!(left_at.elapsed() <= SECOND / 2, "{:?}", left_at.elapsed());
+    assert!(disconnected_at.elapsed() <= SECOND / 2, "{:?}", disconnected_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,10 +186,10 @@ async fn an_endless_stream_that_never_waits_is_stopped_after_a_second() {
     let endless = async || Body::from_stream(stream::repeat(Ok::<_, Infallible>("ab")));
 
     drop(read_last_event(post(endless).layer(layer.clone())).await);
-    let left_at = Instant::now();
+    let disconnected_at = Instant::now();
     layer.detached().finished().await;
 
-    assert_eq!(left_at.elapsed().as_secs(), 1);
+    assert_eq!(disconnected_at.elapsed().as_secs(), 1);
     assert!(is_held(&redlock, KEY).await);
 }
 

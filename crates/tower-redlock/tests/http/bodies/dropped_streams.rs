@@ -19,7 +19,7 @@ use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::{LockScope, Locked, RedlockLayer};
 
-use crate::support::{AFTER_STOP, Gate, send, text};
+use crate::support::{AFTER_CANCELLATION, Gate, send, text};
 use crate::{AccountId, is_held};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ async fn respond(route: MethodRouter, method: Method) -> Response {
 }
 
 /// Reads the response until its stream waits at the gate, and leaves.
-async fn leave_halfway(route: MethodRouter, method: Method) {
+async fn disconnect_halfway(route: MethodRouter, method: Method) {
     let response = respond(route, method).await;
     timeout(SECOND, text(response)).await.expect_err("the stream waits");
     sleep(SECOND).await;
@@ -100,7 +100,7 @@ async fn a_stream_that_may_write_stops_and_keeps_its_key_for_one_ttl() {
     ];
 
     for (case, (route, method)) in cases.into_iter().enumerate() {
-        leave_halfway(route, method).await;
+        disconnect_halfway(route, method).await;
 
         timeout(SECOND, gate.dropped()).await.expect("the stream stops");
         sleep(5 * SECOND).await;
@@ -129,7 +129,7 @@ async fn a_cancelled_download_frees_its_key_at_once() {
     ];
 
     for (case, (route, method)) in cases.into_iter().enumerate() {
-        leave_halfway(route, method).await;
+        disconnect_halfway(route, method).await;
 
         assert!(!is_held(&redlock, KEY).await, "{case}");
         redlock.try_lock(KEY).write().await.expect("no reader is left").release().await;
@@ -190,7 +190,7 @@ async fn a_stored_stream_finishes_under_its_lock() {
         let gate = Gate::default();
         let route = stored_streams(&gate, &redlock)[case].clone();
 
-        leave_halfway(route, Method::POST).await;
+        disconnect_halfway(route, Method::POST).await;
         sleep(27 * SECOND).await;
         assert!(is_held(&redlock, KEY).await, "{case}");
         gate.open();
@@ -208,13 +208,13 @@ async fn a_stored_stream_is_stopped_after_30_seconds_and_keeps_its_key() {
 
     for (case, route) in stored_streams(&gate, &redlock).into_iter().enumerate() {
         drop(respond(route, Method::POST).await);
-        let left_at = Instant::now();
+        let disconnected_at = Instant::now();
         gate.dropped().await;
 
-        assert_eq!(left_at.elapsed().as_secs(), 30, "{case}");
+        assert_eq!(disconnected_at.elapsed().as_secs(), 30, "{case}");
         sleep(5 * SECOND).await;
         assert!(is_held(&redlock, KEY).await, "{case}");
-        sleep(AFTER_STOP).await;
+        sleep(AFTER_CANCELLATION).await;
     }
 }
 
@@ -228,10 +228,10 @@ async fn a_stored_stream_is_stopped_at_the_limit_of_its_lock() {
         respond(streams(&gate).route_layer(once(&redlock)).route_layer(limited), Method::POST)
             .await,
     );
-    let left_at = Instant::now();
+    let disconnected_at = Instant::now();
     gate.dropped().await;
 
-    assert_eq!((left_at.elapsed() + SECOND / 2).as_secs(), 5);
+    assert_eq!((disconnected_at.elapsed() + SECOND / 2).as_secs(), 5);
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,10 +253,10 @@ async fn an_endless_stored_stream_that_never_waits_is_stopped() {
     let endless = async || Body::from_stream(stream::repeat(Ok::<_, Infallible>("ab")));
 
     drop(respond(on(METHODS, endless).route_layer(layer.clone()), Method::POST).await);
-    let left_at = Instant::now();
+    let disconnected_at = Instant::now();
     layer.detached().finished().await;
 
-    assert_eq!(left_at.elapsed().as_secs(), 30);
+    assert_eq!(disconnected_at.elapsed().as_secs(), 30);
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,7 +266,7 @@ async fn a_stream_without_a_record_or_under_cancel_is_not_read_on() {
     let cancels = once(&redlock).lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
 
     for layer in [once(&redlock).record_if(|_| false), cancels] {
-        leave_halfway(streams(&gate).route_layer(layer), Method::POST).await;
+        disconnect_halfway(streams(&gate).route_layer(layer), Method::POST).await;
 
         timeout(SECOND, gate.dropped()).await.expect("the stream stops");
     }

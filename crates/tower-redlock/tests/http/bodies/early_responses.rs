@@ -1,5 +1,5 @@
 //! A client that ends its request body cleanly after an early response, such as that of a timeout
-//! outside of the layer. `network::leaving_clients` has the real protocols.
+//! outside of the layer. `network::disconnecting_clients` has the real protocols.
 
 use std::convert::Infallible;
 use std::future::ready;

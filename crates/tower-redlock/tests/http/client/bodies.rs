@@ -35,7 +35,7 @@ fn with(header: (&str, &str), body: Body) -> Response<Body> {
     Response::builder().header(header.0, header.1).body(body).unwrap()
 }
 
-fn cut() -> Body {
+fn truncated() -> Body {
     Body::from_stream(stream::iter([Ok("cha"), Err(io::Error::other("cut"))]))
 }
 
@@ -79,7 +79,7 @@ async fn a_cut_response_of_any_kind_leads_to_another_try() {
         ("idempotent-replayed", "true"),
     ] {
         for request in [Request::post("/"), Request::get("/")] {
-            let client = RetryLayer::new().layer(first(move || with(header, cut())));
+            let client = RetryLayer::new().layer(first(move || with(header, truncated())));
             let answer = send(client, request, "").await.unwrap();
             assert_eq!(answer.text, "charged", "{header:?}");
             assert_eq!(answer.tries, 2, "{header:?}");
@@ -116,7 +116,7 @@ async fn a_response_that_is_large_or_late_is_returned_with_the_rest_unread() {
 #[tokio::test(start_paused = true)]
 async fn a_cut_response_is_returned_if_no_try_may_follow() {
     for layer in [RetryLayer::new().max_retry(0), RetryLayer::new().methods([])] {
-        let client = layer.layer(first(|| with(("content-length", "7"), cut())));
+        let client = layer.layer(first(|| with(("content-length", "7"), truncated())));
         let response = client.oneshot(post()).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
         assert!(response.into_body().collect().await.is_err());

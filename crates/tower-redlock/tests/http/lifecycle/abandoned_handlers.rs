@@ -53,10 +53,10 @@ async fn the_unlocked_handler_of_a_safe_method_ends_one_limit_after_its_client_h
         let layer = layer.finish_within(LIMIT).unwrap();
 
         abandon(any(gate.handler()).layer(layer.clone()), method).await;
-        let left_at = Instant::now();
+        let disconnected_at = Instant::now();
         gate.dropped().await;
 
-        assert_eq!(left_at.elapsed(), LIMIT);
+        assert_eq!(disconnected_at.elapsed(), LIMIT);
         assert!(layer.detached().is_empty());
     }
 }

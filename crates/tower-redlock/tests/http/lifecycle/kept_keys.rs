@@ -124,10 +124,10 @@ async fn a_stopped_writer_keeps_readers_out_for_the_ttl_of_its_layer() {
     let layer = lock(&redlock, "catalog").write().ttl(3 * SECOND).unwrap();
     call(post(pending::<()>).layer(layer.max_hold(5 * SECOND).unwrap())).await;
 
-    let stopped = Instant::now();
+    let cancelled = Instant::now();
     let _reader = redlock.lock("catalog").read().wait(HANG).await.unwrap();
 
-    assert_eq!(stopped.elapsed().as_secs(), 3);
+    assert_eq!(cancelled.elapsed().as_secs(), 3);
 }
 
 #[test]

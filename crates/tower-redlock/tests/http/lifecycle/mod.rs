@@ -1,6 +1,7 @@
 //! A request from its wait for the lock to the release, however its handler ends.
 
 mod abandoned_handlers;
+mod cancelled_handlers;
 mod checked_writes;
 mod contention;
 mod continued_handlers;
@@ -15,6 +16,5 @@ mod late_handlers;
 mod load_shedding;
 mod nested_limits;
 mod setting_combinations;
-mod stopped_handlers;
 mod storms;
 mod waiting_requests;

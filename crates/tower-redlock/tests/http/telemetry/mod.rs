@@ -1,5 +1,6 @@
 //! The log and the metrics of locks.
 
+mod cancellations;
 mod dropped_requests;
 mod forged_lines;
 mod lock_log;
@@ -9,4 +10,3 @@ mod metrics_at_zero;
 mod named_locks;
 mod outage_log;
 mod secrets_in_logs;
-mod stops;

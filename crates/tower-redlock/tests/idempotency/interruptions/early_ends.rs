@@ -98,7 +98,7 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
 
 #[tokio::test(start_paused = true)]
 async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
-    for client_leaves in [false, true] {
+    for client_disconnects in [false, true] {
         let gate = Gate::default();
         let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
         let redlock = Redlock::in_memory();
@@ -110,7 +110,7 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
 
         let request = tokio::spawn(async move { send(&first, keyed("k"), "").await });
         gate.entered().await;
-        if client_leaves {
+        if client_disconnects {
             request.abort();
             assert!(request.await.unwrap_err().is_cancelled());
         } else {
@@ -122,7 +122,7 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
         detached.finished().await;
         let retry = send(&app, keyed("k"), "").await;
 
-        assert!(is_replayed(&retry), "{client_leaves}");
+        assert!(is_replayed(&retry), "{client_disconnects}");
         assert_eq!(text(retry).await, "1");
     }
 }

@@ -328,11 +328,11 @@ async fn a_load_that_the_store_can_finish_gets_no_refusal() {
 #[tokio::test(start_paused = true)]
 async fn requests_that_leave_at_any_moment_give_their_turn_back() {
     let app = Database::new(Duration::ZERO).instance(1);
-    let leave = |number: u32| {
+    let disconnect = |number: u32| {
         let request = keyed(&number.to_string()).body(Body::empty()).unwrap();
         timeout(CALL * (number / 4) / 2, app.clone().oneshot(request))
     };
-    join_all((0..100).map(leave)).await;
+    join_all((0..100).map(disconnect)).await;
     assert_eq!(send(&app, keyed("next"), "").await.status(), 201);
 }
 

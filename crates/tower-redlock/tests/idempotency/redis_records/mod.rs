@@ -377,7 +377,7 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
     };
     let processes = [(); 2].map(|()| Redlock::new(config().build().unwrap()));
     redlock_tests::provision(&processes[0]).await;
-    redlock_tests::keep_entries([&server], &processes[0]).await;
+    redlock_tests::keep_copies([&server], &processes[0]).await;
     redlock_tests::all_vote(&processes[1]).await;
     let work = Work::default();
     let [one, other] = processes;

@@ -50,7 +50,7 @@ fn limited(request: Request<Body>) -> Request<Limited<Body>> {
 }
 
 /// A body that fails after its first byte.
-fn cut_off() -> Body {
+fn truncated() -> Body {
     let pieces = [Ok("1"), Err(std::io::Error::other("cut"))];
     Body::from_stream(futures_util::stream::iter(pieces))
 }
@@ -79,7 +79,7 @@ async fn an_upload_above_an_outer_limit_is_413_whether_or_not_it_is_recorded() {
             };
             for kind in ["another method", "no key", "recorded"] {
                 let large = send(&app, request(kind), chunked("12345")).await;
-                let broken = send(&app, request(kind), cut_off()).await;
+                let broken = send(&app, request(kind), truncated()).await;
                 let small = send(&app, request(kind), chunked("1234")).await;
 
                 let case = format!("{stack}, {kind}, {version:?}");
@@ -93,7 +93,7 @@ async fn an_upload_above_an_outer_limit_is_413_whether_or_not_it_is_recorded() {
 
 #[tokio::test]
 async fn unlike_a_request_body_a_response_body_keeps_the_type_of_its_error() {
-    let download = Router::new().route("/", any(|| async { cut_off() }));
+    let download = Router::new().route("/", any(|| async { truncated() }));
     let service = once(&Store::default()).layer(download);
 
     for request in [Request::put("/"), keyed("k")] {

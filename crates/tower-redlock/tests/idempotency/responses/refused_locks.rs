@@ -322,7 +322,7 @@ async fn assert_unfinished<H: Handler<T, ()>, T: 'static>(handler: H, status: u1
         assert_eq!(pay(app).await, (status, false), "{stack}");
         if status == 504 {
             // A lock layer takes that status for a timeout, and keeps its key.
-            sleep(crate::support::AFTER_STOP).await;
+            sleep(crate::support::AFTER_CANCELLATION).await;
         }
         assert_eq!(pay(app).await, (409, false), "{stack}");
     }
@@ -346,7 +346,7 @@ async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
 
         assert_eq!(pay(&app).await, (500, false));
         assert_eq!(pay(&app).await, (423, false), "the last statement may still run");
-        sleep(crate::support::AFTER_STOP).await;
+        sleep(crate::support::AFTER_CANCELLATION).await;
         assert_eq!(pay(&app).await, (409, false));
         assert_eq!(once.recovery().unfinished(9).await.unwrap().len(), 1);
     }

@@ -365,7 +365,7 @@ async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again(
     for kind in ["lock-lost", "outcome-unknown"] {
         let refused = problem(send(&app, keyed("k"), "").await).await;
         assert_eq!(refused["type"], format!("https://docs.rs/tower-redlock/#{kind}"));
-        tokio::time::sleep(crate::support::AFTER_STOP).await;
+        tokio::time::sleep(crate::support::AFTER_CANCELLATION).await;
     }
 
     assert_eq!(work.times(), 1);
@@ -432,13 +432,13 @@ fn a_detached_inner_handler_that_its_runtime_drops_stays_unfinished() {
         }
     });
     first.shutdown_timeout(HANG);
-    let stopped = second.block_on(answer).unwrap();
+    let cancelled = second.block_on(answer).unwrap();
 
-    assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
-    assert!(!is_replayed(&stopped));
+    assert_eq!(cancelled.status(), StatusCode::INTERNAL_SERVER_ERROR);
+    assert!(!is_replayed(&cancelled));
 
-    let stopped = second.block_on(problem(stopped));
-    assert_eq!(stopped["type"], "https://docs.rs/tower-redlock/#closing");
+    let cancelled = second.block_on(problem(cancelled));
+    assert_eq!(cancelled["type"], "https://docs.rs/tower-redlock/#closing");
 
     work.gate.open();
     let again = second.block_on(send(&app, keyed("k"), ""));

@@ -48,8 +48,9 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
 
     let large = || Body::from("12345");
     let endless = || Body::from_stream(stream::pending::<io::Result<&str>>());
-    let cut = || Body::from_stream(stream::iter([Ok("1"), Err(io::Error::other("cut"))]));
-    let bodies: [(fn() -> Body, _); 3] = [(large, None), (endless, None), (cut, Some("error=cut"))];
+    let truncated = || Body::from_stream(stream::iter([Ok("1"), Err(io::Error::other("cut"))]));
+    let bodies: [(fn() -> Body, _); 3] =
+        [(large, None), (endless, None), (truncated, Some("error=cut"))];
 
     for (body, error) in bodies {
         let earlier = log.text().len();

@@ -126,10 +126,10 @@ async fn the_standby_connects_although_the_server_refuses_sessions() {
         let guard = redlock.lock("order").wait(HANG).await.unwrap();
 
         // Each connection ends its handshake with `MGET`, and the first one has locked since.
-        let is_standby = |line: &str| line.contains(" user=default ") && line.contains("cmd=mget");
+        let is_watchdog = |line: &str| line.contains(" user=default ") && line.contains("cmd=mget");
         eventually(HANG, "the connection of the standby", async || {
             let clients: String = server.try_run("CLIENT LIST").await.unwrap();
-            clients.lines().any(is_standby)
+            clients.lines().any(is_watchdog)
         })
         .await;
         guard.release().await;

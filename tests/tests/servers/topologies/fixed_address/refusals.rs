@@ -28,7 +28,7 @@ impl Scene {
         while backup.read_u8().await.unwrap() != b'$' {}
     }
 
-    async fn marks(&self) -> Vec<String> {
+    async fn probe_keys(&self) -> Vec<String> {
         self.servers[0].try_run("KEYS {redlock}:probe:*:*").await.unwrap()
     }
 
@@ -117,7 +117,7 @@ async fn a_dead_replica_refuses_no_lock() {
     scene.kill_replica().await;
     scene.locks_through_three_probes(&process).await;
 
-    assert_eq!(scene.marks().await, [""; 0], "a server with few clients needs no mark");
+    assert_eq!(scene.probe_keys().await, [""; 0], "a server with few clients needs no mark");
 }
 
 /// After the suspension, the last probe is too old, so the lock has to wait for the next one.
@@ -182,7 +182,7 @@ async fn the_probes_of_one_process_serve_all_while_a_crowded_primary_misses_its_
     let probing = connected(scene.config()).await;
     let locked_out = connected(guarded_config([scene.url_of_user("me").await])).await;
     scene.locks_through_three_probes(&probing).await;
-    assert_eq!(scene.marks().await, [""; 0], "a server that hears its replica needs no mark");
+    assert_eq!(scene.probe_keys().await, [""; 0], "a server that hears its replica needs no mark");
 
     scene.kill_replica().await;
     scene.locks_through_three_probes(&probing).await;
@@ -191,8 +191,8 @@ async fn the_probes_of_one_process_serve_all_while_a_crowded_primary_misses_its_
     let info: String = scene.servers[0].try_run("INFO server").await.unwrap();
     let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
     // Processes of different versions read each other's marks, so the name is a stored format.
-    let mark = format!("{{redlock}}:probe:{run_id}:127.0.0.1:{}/0", scene.address.port());
-    assert_eq!(scene.marks().await, [mark]);
+    let probe_key = format!("{{redlock}}:probe:{run_id}:127.0.0.1:{}/0", scene.address.port());
+    assert_eq!(scene.probe_keys().await, [probe_key]);
 
     probing.shutdown(HANG).await;
     refusal(&locked_out, "WRONGPASS").await;

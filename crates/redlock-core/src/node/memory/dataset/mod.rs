@@ -1,7 +1,7 @@
 //! The data of a server in memory, and the operations on it. A differential test compares them with
 //! those of a real server.
 
-mod entries;
+mod lock_copies;
 #[cfg(any(test, feature = "test-util"))]
 mod simulation;
 
@@ -18,9 +18,9 @@ use crate::key::Key;
 use crate::node::round::Request;
 use crate::protocol::op::Op;
 use crate::protocol::votes::{Counter, ServerAnswer, Vote};
+use crate::quarantine::data_loss_check::DataLossCheck;
 use crate::quarantine::state::{Incarnation, new_id};
-use crate::quarantine::witness::Witness;
-use crate::token::{Token, is_of_writer, label_of};
+use crate::token::{Token, has_writer_mark, label_of};
 
 /// The data of a server.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Dataset {
     counters: Counters,
     held: Expiring<Key, Token>,
     /// The entries: the copies of the locks that the server record holds. They are never evicted.
-    entries: Expiring<Key, Token>,
+    lock_copies: Expiring<Key, Token>,
 }
 
 /// The fencing counters of one incarnation, which is a period in which the server has lost no data.
@@ -91,12 +91,12 @@ impl Dataset {
         micros: u64,
         reads_counter: bool,
         batch: &[Request],
-    ) -> (Vec<Vote>, Witness) {
+    ) -> (Vec<Vote>, DataLossCheck) {
         let has_counters = self.counters.id.as_ref() == Some(&incarnation.id);
-        let keeps_entries = incarnation.notice.is_some();
+        let keeps_copies = incarnation.notice.is_some();
         let votes = batch
             .iter()
-            .map(|request| self.run_vote(request, has_counters, keeps_entries, micros / 1_000))
+            .map(|request| self.run_vote(request, has_counters, keeps_copies, micros / 1_000))
             .collect();
         let mut raised = None;
         for Request { op, key, .. } in batch {
@@ -115,14 +115,14 @@ impl Dataset {
         #[cfg(feature = "test-util")]
         let lost =
             lost.or_else(|| self.has_evicted_in(incarnation).then(|| "it has evicted keys".into()));
-        (votes, Witness { raised: raised.map(Ok), lost, clock_skew: None })
+        (votes, DataLossCheck { raised: raised.map(Ok), lost, clock_skew: None })
     }
 
     fn run_vote(
         &mut self,
         request: &Request,
         has_counters: bool,
-        keeps_entries: bool,
+        keeps_copies: bool,
         now: u64,
     ) -> Vote {
         let bucket = || bucket_of(&request.key);
@@ -135,7 +135,7 @@ impl Dataset {
                 Vote::granted(Some(Counter::At(self.counters.get(bucket()))))
             }
             Op::Count => ServerAnswer::Failed("its counters are gone".into()).into(),
-            _ if keeps_entries => self.vote_by(Self::run_with_entries, request, now),
+            _ if keeps_copies => self.vote_by(Self::run_with_copies, request, now),
             // Run the extension as `Op::Renew`, which never shortens the TTL. A delayed extension
             // must not cut short a later one that was already confirmed.
             Op::Extend { ttl } => {
@@ -156,7 +156,7 @@ impl Dataset {
         let answer = run(self, request, now);
         let holder = matches!(request.op, Op::Inspect).then(|| self.token_of(&request.key, now));
         let is_writer =
-            holder.flatten().is_some_and(|token| is_of_writer(token.as_str().as_bytes()));
+            holder.flatten().is_some_and(|token| has_writer_mark(token.as_str().as_bytes()));
         Vote { is_writer, ..answer.into() }
     }
 
@@ -208,7 +208,7 @@ impl Dataset {
             | Op::ReadState
             | Op::Backdate { .. }
             | Op::Distrust { .. }
-            | Op::Open { .. }
+            | Op::EndQuarantine { .. }
             | Op::Quarantine
             | Op::RefusePrevious
             | Op::AcceptNext { .. } => self.holder_of(key, now),
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
     use crate::clock::{Clock, Moment};
     use crate::config::Config;
-    use crate::protocol::op::OpenReason;
+    use crate::protocol::op::QuarantineEndReason;
     use crate::protocol::stage::Stage;
     use crate::quarantine::parameters::QuarantineParameters;
     use crate::quarantine::report::Reason;
@@ -273,7 +273,7 @@ mod tests {
             let parameters = parameters(0, TTL);
             let mut server =
                 Self { dataset, parameters, incarnation: Incarnation::default(), micros: START };
-            server.open(0, OpenReason::New);
+            server.end_quarantine(0, QuarantineEndReason::New);
             server
         }
 
@@ -281,11 +281,11 @@ mod tests {
             self.dataset.state(&self.parameters, op, self.micros)
         }
 
-        fn open(&mut self, value: u64, reason: OpenReason) {
+        fn end_quarantine(&mut self, value: u64, reason: QuarantineEndReason) {
             let State::Quarantined(closed) = self.state(Op::ReadState) else {
                 panic!("it is open")
             };
-            let open = Op::Open {
+            let op = Op::EndQuarantine {
                 number: closed.number,
                 longest: 0,
                 value,
@@ -293,8 +293,8 @@ mod tests {
                 reason,
                 stage: Stage::None,
             };
-            match self.state(open) {
-                State::Voting(open) => self.incarnation = open,
+            match self.state(op) {
+                State::Voting(voting) => self.incarnation = voting,
                 other => panic!("{other:?}"),
             }
         }
@@ -306,11 +306,11 @@ mod tests {
             }
         }
 
-        fn vote(&mut self, op: Op, key: &str, token: &Token) -> (Vote, Witness) {
+        fn vote(&mut self, op: Op, key: &str, token: &Token) -> (Vote, DataLossCheck) {
             let request = Request { op, key: Key::new(key).unwrap(), token: token.clone() };
-            let (votes, witness) =
+            let (votes, data_loss_check) =
                 self.dataset.vote(&self.incarnation, self.micros, true, &[request]);
-            (votes.into_iter().next().unwrap(), witness)
+            (votes.into_iter().next().unwrap(), data_loss_check)
         }
 
         fn answer(&mut self, op: Op, token: &Token) -> ServerAnswer {
@@ -319,8 +319,8 @@ mod tests {
 
         fn raised(&mut self, proposal: u64) -> Option<usize> {
             let key = format!("k{proposal}");
-            let (_, witness) = self.vote(acquire(proposal), &key, &token("me"));
-            witness.raised.unwrap().ok()
+            let (_, data_loss_check) = self.vote(acquire(proposal), &key, &token("me"));
+            data_loss_check.raised.unwrap().ok()
         }
 
         fn pass(&mut self, time: Duration) {
@@ -407,7 +407,7 @@ mod tests {
         server.pass(quarantine());
         assert_eq!(server.closed(), (Reason::New, Duration::ZERO));
 
-        server.open(90, OpenReason::Due);
+        server.end_quarantine(90, QuarantineEndReason::Due);
         assert_eq!([server.raised(90), server.raised(91)], [Some(0), Some(1)]);
     }
 
@@ -424,7 +424,7 @@ mod tests {
             assert_eq!(server.closed().0, Reason::Restarted);
         }
         server.pass(quarantine());
-        server.open(5, OpenReason::Due);
+        server.end_quarantine(5, QuarantineEndReason::Due);
         assert_eq!([server.raised(70), server.raised(71)], [Some(0), Some(1)]);
     }
 
@@ -437,9 +437,9 @@ mod tests {
         let mut server = Server::new();
         let copy = server.dataset.clone();
         server.dataset.replace_by(&copy);
-        let (_, witness) = server.vote(acquire(5), "k", &token("me"));
-        assert_eq!(witness.raised, Some(Ok(1)), "the old counters are back");
-        assert!(witness.lost.is_some());
+        let (_, data_loss_check) = server.vote(acquire(5), "k", &token("me"));
+        assert_eq!(data_loss_check.raised, Some(Ok(1)), "the old counters are back");
+        assert!(data_loss_check.lost.is_some());
         assert_eq!(server.closed().0, Reason::Replaced);
     }
 

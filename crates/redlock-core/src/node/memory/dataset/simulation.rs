@@ -92,28 +92,28 @@ impl Dataset {
         micros: u64,
     ) -> ServerAnswer {
         let now = micros / 1_000;
-        let [has_key, has_entry] = [&self.held, &self.entries].map(|locks| {
+        let [has_key, has_copy] = [&self.held, &self.lock_copies].map(|locks| {
             locks.get(&request.key, now).is_some_and(|holder| *holder != request.token)
         });
-        match (self.call(caller, micros, OtherHolder { has_key, has_entry }), request.op) {
+        match (self.call(caller, micros, OtherHolder { has_key, has_copy }), request.op) {
             (State::Refused(refusal), _) => refusal.answer,
             (_, Op::Reclaim { ttl, .. }) if self.notice().is_some() => {
-                self.extend_with_entry(request, ttl, now)
+                self.extend_with_copy(request, ttl, now)
             }
             _ => self.run(request, now),
         }
     }
 
     /// Returns the id of the eviction notice, if the server record has one. The notice says that
-    /// the server has evicted keys, so that each lock needs a copy in `entries`.
+    /// the server has evicted keys, so that each lock needs a copy in `lock_copies`.
     fn notice(&self) -> Option<&str> {
         self.record.as_ref()?.notice(self.run).map(|id| &**id)
     }
 
     /// Whether a client that reads the server's state now would store a copy of each lock in
-    /// `entries`.
-    pub(crate) fn keeps_entries(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.keeps_entries(self.run))
+    /// `lock_copies`.
+    pub(crate) fn keeps_copies(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.keeps_copies(self.run))
     }
 
     /// Whether the server may have evicted an unprotected lock since the client learned of
@@ -163,11 +163,11 @@ impl Dataset {
     }
 
     /// The held locks with their tokens, including those whose key was evicted and that only have a
-    /// copy in `entries`.
+    /// copy in `lock_copies`.
     pub(crate) fn holders(&self, micros: u64) -> impl Iterator<Item = (&Key, &Token)> {
         let now = micros / 1_000;
         let evicted =
-            self.entries.iter(now).filter(move |(key, _)| self.held.get(key, now).is_none());
+            self.lock_copies.iter(now).filter(move |(key, _)| self.held.get(key, now).is_none());
         self.held.iter(now).chain(evicted)
     }
 }
@@ -209,10 +209,10 @@ impl Dataset {
     }
 
     /// Returns the token and the remaining milliseconds of a lock twice: from its key, and from its
-    /// copy in `entries`.
-    pub(crate) fn key_and_entry(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
+    /// copy in `lock_copies`.
+    pub(crate) fn key_and_copy(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
         let now = micros / 1_000;
-        [&self.held, &self.entries]
+        [&self.held, &self.lock_copies]
             .map(|locks| Some((locks.get(key, now)?.to_string(), locks.remaining(key, now)?)))
     }
 }

@@ -64,7 +64,7 @@ pub struct MemoryFacts {
     /// Whether its policy also evicts keys without a time to live, such as the server record.
     pub evicts_all_keys: bool,
     /// Whether each lock has an entry that outlasts the eviction of its key.
-    pub keeps_entries: bool,
+    pub keeps_copies: bool,
     /// The number of keys that the server has evicted.
     pub evicted_keys: Option<u64>,
 }
@@ -92,7 +92,7 @@ impl MemoryFacts {
             is_nearly_full: memory.is_nearly_full(false),
             evicts: policy != Policy::NoEviction,
             evicts_all_keys: policy == Policy::AllKeys,
-            keeps_entries: false,
+            keeps_copies: false,
             evicted_keys: number("evicted_keys"),
         })
     }
@@ -265,10 +265,10 @@ async fn add_record(
     facts.further_details.push(("configuration", processes));
     let evicted_in = evicted.as_deref().and_then(|evicted| evicted.split_once(' '));
     let evicted = evicted_in.filter(|(its_number, _)| Some(*its_number) == number.as_deref());
-    let keeps_entries = evicted.is_some_and(|(_, notice)| notice.ends_with(" quarantine=over"));
-    let is_evicted = evicted.is_some() && !keeps_entries;
+    let keeps_copies = evicted.is_some_and(|(_, notice)| notice.ends_with(" quarantine=over"));
+    let is_evicted = evicted.is_some() && !keeps_copies;
     if let Some(memory) = &mut facts.memory {
-        memory.keeps_entries = keeps_entries;
+        memory.keeps_copies = keeps_copies;
     }
     let is_unproven = unproven.is_some() && unproven == number.map(|number| format!("#{number}"));
     let reason = match why.and_then(|why| Reason::of(&why)) {

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlock_core::__private::client::{CallError, Command, LineId, Reply, SharedConnection};
+use redlock_core::__private::client::{CallError, Command, PipelineId, Reply, SharedConnection};
 use sha1::{Digest, Sha1};
 use tokio::time::{Instant, timeout};
 
@@ -41,7 +41,7 @@ const LONG_SEARCH: Duration = Duration::from_secs(2);
 /// records.
 const SHORT_SEARCH: Duration = Duration::from_millis(200);
 
-type ScriptResult = Result<Option<(LineId, Reply)>, CallError>;
+type ScriptResult = Result<Option<(PipelineId, Reply)>, CallError>;
 
 /// A boxed future that is also `Sync`, as the public futures that contain it have to be.
 pub(super) type SyncFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
@@ -60,13 +60,13 @@ pub(super) struct Call<'a> {
 /// A successful check of the server's settings: on which connection it ran, and when it was sent.
 #[derive(Clone, Copy, Debug)]
 struct Passed {
-    line: LineId,
+    pipeline: PipelineId,
     sent_at: Instant,
 }
 
 /// Where a key prefix comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum PrefixSource {
     /// Neither the application nor a layer has given the store a prefix.
     Missing,
     Locks,
@@ -76,7 +76,7 @@ pub(super) enum Origin {
 #[derive(Debug)]
 pub(super) struct Keyspace {
     pub(super) prefix: String,
-    pub(super) origin: Origin,
+    pub(super) prefix_source: PrefixSource,
     pub(super) keys: Keys,
     connection: SharedConnection,
     persistence: Persistence,
@@ -94,7 +94,7 @@ impl Keyspace {
         let keys = Keys::new("");
         Self {
             prefix: String::new(),
-            origin: Origin::Missing,
+            prefix_source: PrefixSource::Missing,
             connection: server.for_key(&keys.expiry),
             persistence,
             keys,
@@ -105,11 +105,11 @@ impl Keyspace {
     }
 
     /// Returns the keyspace with another prefix on the same server. It has its own connection.
-    pub(super) fn with_prefix(&self, prefix: &str, origin: Origin) -> Self {
+    pub(super) fn with_prefix(&self, prefix: &str, prefix_source: PrefixSource) -> Self {
         let keys = Keys::new(prefix);
         Self {
             prefix: prefix.into(),
-            origin,
+            prefix_source,
             connection: self.connection.for_key(&keys.expiry),
             persistence: self.persistence,
             keys,
@@ -129,7 +129,7 @@ impl Keyspace {
                 return Ok(());
             }
             // The prefix may still change, so the connection of this check is not kept.
-            let keyspace = self.with_prefix(&self.prefix, self.origin);
+            let keyspace = self.with_prefix(&self.prefix, self.prefix_source);
             let Ok(Ok(info)) = timeout(STORE_WAIT, keyspace.read_info()).await else {
                 return Ok(());
             };
@@ -190,7 +190,7 @@ impl Keyspace {
             && let Some(passed) = passed
             && sent_at - passed.sent_at < CHECK_AGE
         {
-            let answer = self.evaluate(call, b"safe", Some(passed.line)).await;
+            let answer = self.evaluate(call, b"safe", Some(passed.pipeline)).await;
             if let Some((_, reply)) = answer.map_err(|error| self.failure(error))? {
                 return Ok(reply);
             }
@@ -210,11 +210,11 @@ impl Keyspace {
     /// scripts.
     async fn evaluate_with_info(&self, call: &Call<'_>) -> Result<Reply, Failure> {
         let sent_at = Instant::now();
-        let (line, info) = self.read_info_and_line().await?;
+        let (pipeline, info) = self.read_info_and_pipeline().await?;
         if call.admits {
             info.check_persistence(self.persistence)?;
         }
-        let answer = self.evaluate(call, &info.for_script(), line).await;
+        let answer = self.evaluate(call, &info.for_script(), pipeline).await;
         self.note_check(call, sent_at, answer)
     }
 
@@ -227,13 +227,13 @@ impl Keyspace {
         answer: ScriptResult,
     ) -> Result<Reply, Failure> {
         let answer = answer.map_err(|error| self.failure(error))?;
-        let (line, reply) = answer.ok_or_else(Failure::replaced)?;
+        let (pipeline, reply) = answer.ok_or_else(Failure::replaced)?;
         // Only two replies prove that the script has checked the server's settings: an empty list,
         // which means "no entry", and 1, which means "stored". Other replies prove nothing, because
         // the script skips the check if it finds a stored response.
         let is_new = matches!(&reply, Reply::List(fields) if fields.is_empty());
         if call.admits && (is_new || reply == Reply::Integer(1)) {
-            *self.passed.lock() = Some(Passed { line, sent_at });
+            *self.passed.lock() = Some(Passed { pipeline, sent_at });
         }
         Ok(reply)
     }
@@ -242,7 +242,7 @@ impl Keyspace {
         &self,
         call: &Call<'_>,
         settings: &[u8],
-        only: Option<LineId>,
+        only: Option<PipelineId>,
     ) -> ScriptResult {
         let now = unix_now();
         let command = |name: &str, script: &str| {
@@ -275,15 +275,15 @@ impl Keyspace {
 
     /// Reads the settings of the server, and warns once if it may lose records.
     pub(super) async fn read_info(&self) -> Result<Info, Failure> {
-        Ok(self.read_info_and_line().await?.1)
+        Ok(self.read_info_and_pipeline().await?.1)
     }
 
     /// Like `read_info`, and also returns the id of the connection that answered `INFO`.
-    async fn read_info_and_line(&self) -> Result<(Option<LineId>, Info), Failure> {
+    async fn read_info_and_pipeline(&self) -> Result<(Option<PipelineId>, Info), Failure> {
         let command = Command::new([&b"INFO"[..]].into_iter());
-        let (line, info) = match self.connection.call_on(None, &command).await {
-            Ok(Some((line, Reply::Bytes(text)))) => {
-                (Some(line), Info(String::from_utf8_lossy(&text).into()))
+        let (pipeline, info) = match self.connection.call_on(None, &command).await {
+            Ok(Some((pipeline, Reply::Bytes(text)))) => {
+                (Some(pipeline), Info(String::from_utf8_lossy(&text).into()))
             }
             Ok(_) => (None, Info::default()),
             // Servers and proxies use many error codes for a forbidden command. So any error that
@@ -294,15 +294,15 @@ impl Keyspace {
             Err(error) => return Err(self.failure(error)),
         };
         self.warned_about_server.call_once(|| info.warn(self.persistence));
-        Ok((line, info))
+        Ok((pipeline, info))
     }
 
     /// Warns if the server may lose records, if the store has no key prefix, or if there are
     /// records under the prefix that the service probably had before.
     async fn inspect(&self) -> Result<(), Failure> {
         let info = self.read_info().await?;
-        match (self.origin, self.previous_prefix()) {
-            (Origin::Missing, _) => {
+        match (self.prefix_source, self.previous_prefix()) {
+            (PrefixSource::Missing, _) => {
                 tracing::warn!(
                     "`RedisRecords` has no key prefix, so it shares its records with other \
                      services on this Redis: call `key_prefix`, with \"\" to keep the records so \
@@ -311,7 +311,7 @@ impl Keyspace {
             }
             // A cluster is not searched, because the previous prefix hashes to another slot, which
             // this node may not own.
-            (Origin::Locks, Some(previous)) if !info.is_cluster() => {
+            (PrefixSource::Locks, Some(previous)) if !info.is_cluster() => {
                 let index = Keys::new(&previous).expiry;
                 let after_now = format!("({}", unix_now());
                 let live = ["ZRANGEBYSCORE", &index, &after_now, "+inf", "LIMIT", "0", "1"];

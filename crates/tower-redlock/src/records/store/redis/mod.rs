@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::error::is_refused;
 use self::error::{Failure, Kind};
 use self::format::{Argument, Fields, argument};
-use self::keyspace::{Call, Keyspace, Origin};
+use self::keyspace::{Call, Keyspace, PrefixSource};
 pub use self::persistence::Persistence;
 use super::admission::Admission;
 use super::cleanup::EveryMinute;
@@ -295,7 +295,7 @@ impl RedisRecords {
         // Do not share the keyspace and the cleanup with the clones of `self`. Another prefix has
         // other records, which in a cluster may be on another node.
         let prefixed = Arc::new(OnceLock::from(
-            self.unprefixed.with_prefix(prefix.as_ref(), Origin::Application),
+            self.unprefixed.with_prefix(prefix.as_ref(), PrefixSource::Application),
         ));
         let cleanup = self.cleanup.map(|_| Arc::default());
         Self { prefixed, cleanup, overdue: Arc::default(), ..self }
@@ -501,8 +501,8 @@ impl RecordStore for RedisRecords {
     fn inherit_key_prefix(&self, prefix: &[u8]) {
         let prefix = String::from_utf8_lossy(prefix);
         let keyspace =
-            self.prefixed.get_or_init(|| self.unprefixed.with_prefix(&prefix, Origin::Locks));
-        if keyspace.origin == Origin::Locks && keyspace.prefix != prefix {
+            self.prefixed.get_or_init(|| self.unprefixed.with_prefix(&prefix, PrefixSource::Locks));
+        if keyspace.prefix_source == PrefixSource::Locks && keyspace.prefix != prefix {
             tracing::warn!(
                 "locks with different key prefixes, {0:?} and {prefix:?}, share the records of one \
                  `RedisRecords`: call `key_prefix({0:?})` on the store, which keeps the records so \

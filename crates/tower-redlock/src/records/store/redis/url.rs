@@ -7,7 +7,7 @@ use redlock_core::__private::client::SharedConnection;
 use redlock_core::config::Server;
 use tokio::time::timeout;
 
-use super::keyspace::{Keyspace, Origin, SyncFuture};
+use super::keyspace::{Keyspace, PrefixSource, SyncFuture};
 use super::persistence::Persistence;
 use crate::store_call::{STORE_WAIT, no_answer};
 
@@ -30,7 +30,7 @@ pub(super) fn connect(url: &str, persistence: Persistence) -> SyncFuture<'_, io:
         let info = info.map_err(io::Error::other)?;
         info.check().map_err(io::Error::other)?;
         info.check_persistence(persistence).map_err(io::Error::other)?;
-        Ok(keyspace.with_prefix("", Origin::Missing))
+        Ok(keyspace.with_prefix("", PrefixSource::Missing))
     })
 }
 

@@ -85,7 +85,7 @@ async fn an_error_that_is_not_final_is_not_stored() {
         let app = shop(&Redlock::in_memory());
 
         assert_eq!(call(&app, fault).await.status(), first, "{fault}");
-        tokio::time::sleep(crate::support::AFTER_STOP).await;
+        tokio::time::sleep(crate::support::AFTER_CANCELLATION).await;
         assert_eq!(call(&app, "none").await.status(), retry, "{fault}");
     }
 }

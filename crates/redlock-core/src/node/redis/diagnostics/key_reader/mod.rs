@@ -1,6 +1,6 @@
 //! Reads the keys of one server, for the `redlock` CLI.
 
-mod entries;
+mod lock_copies;
 mod pattern;
 
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use self::entries::{Entry, entries_count, field_of};
+use self::lock_copies::{LockCopy, copies_count, field_of};
 use crate::cause::Cause;
 use crate::client::primary::cluster::ClusterFacts;
 use crate::client::resp::Frame;
@@ -56,7 +56,7 @@ pub struct KeyReader {
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
     /// The key of the server record, if it has entries (copies of locks whose keys may be evicted).
-    record_with_entries: Option<Key>,
+    record_with_copies: Option<Key>,
 }
 
 impl KeyReader {
@@ -90,7 +90,7 @@ impl KeyReader {
         cursor: u64,
     ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
         let page = (cursor == 0 || cursor >= PAGE_CURSOR).then_some(cursor as u16);
-        let cursor = match (self.record_with_entries.clone(), page) {
+        let cursor = match (self.record_with_copies.clone(), page) {
             (Some(record), Some(page @ ..PAGES)) => {
                 return self.scan_page(&record, pattern, page).await;
             }
@@ -145,7 +145,7 @@ impl KeyReader {
     ///
     /// Dropping the future closes the connection.
     pub async fn holders(&mut self, names: &[Vec<u8>]) -> Result<Vec<ServerAnswer>, ServerReport> {
-        let entries = self.entries_of(names).await?;
+        let copies = self.copies_of(names).await?;
         let holders = async |connection: &mut PrimaryConnection| {
             for name in names {
                 let requests = connection.requests();
@@ -162,12 +162,10 @@ impl KeyReader {
                     other => return Err(unexpected(other)),
                 };
                 answers.push(match connection.reply().await? {
-                    Frame::Integer(-2) => {
-                        entries.get(name).map_or(ServerAnswer::NotHeld, |entry| {
-                            let label = label_of(entry.token.as_str().as_bytes()).map(Arc::from);
-                            ServerAnswer::Held { label, remaining: Some(entry.left) }
-                        })
-                    }
+                    Frame::Integer(-2) => copies.get(name).map_or(ServerAnswer::NotHeld, |copy| {
+                        let label = label_of(copy.token.as_str().as_bytes()).map(Arc::from);
+                        ServerAnswer::Held { label, remaining: Some(copy.left) }
+                    }),
                     // `PTTL` returns -1 for a key that never expires.
                     Frame::Integer(left) => ServerAnswer::Held {
                         label,
@@ -203,9 +201,7 @@ impl KeyReader {
             }
         };
         match self.call(token).await? {
-            None => {
-                Ok(self.entries_of(&[name.to_vec()]).await?.remove(name).map(|entry| entry.token))
-            }
+            None => Ok(self.copies_of(&[name.to_vec()]).await?.remove(name).map(|copy| copy.token)),
             token => Ok(token),
         }
     }
@@ -217,28 +213,29 @@ impl KeyReader {
         page: u16,
     ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
         let fields = (0..FIELDS_OF_PAGE).map(|field| page * FIELDS_OF_PAGE + field);
-        let found =
-            self.call(async |connection| entries::read(connection, record, fields).await).await?;
-        let names = found.into_iter().map(|entry| entry.key);
+        let found = self
+            .call(async |connection| lock_copies::read(connection, record, fields).await)
+            .await?;
+        let names = found.into_iter().map(|copy| copy.key);
         let names = names.filter(|name| pattern::matches(pattern, name));
         Ok((PAGE_CURSOR + u64::from(page) + 1, names.collect()))
     }
 
     /// Returns the entries of the locks with these names. Keys share the fields of the server
     /// record, so the result may have entries of other locks too.
-    async fn entries_of(
+    async fn copies_of(
         &mut self,
         names: &[Vec<u8>],
-    ) -> Result<HashMap<Vec<u8>, Entry>, ServerReport> {
+    ) -> Result<HashMap<Vec<u8>, LockCopy>, ServerReport> {
         if names.is_empty() {
             return Ok(HashMap::new());
         }
-        let Some(record) = self.record_with_entries.clone() else { return Ok(HashMap::new()) };
+        let Some(record) = self.record_with_copies.clone() else { return Ok(HashMap::new()) };
         let fields: Vec<u16> = names.iter().map(|name| field_of(name)).collect();
         let read = async |connection: &mut PrimaryConnection| {
-            entries::read(connection, &record, fields.into_iter()).await
+            lock_copies::read(connection, &record, fields.into_iter()).await
         };
-        Ok(self.call(read).await?.into_iter().map(|entry| (entry.key.clone(), entry)).collect())
+        Ok(self.call(read).await?.into_iter().map(|copy| (copy.key.clone(), copy)).collect())
     }
 
     pub(super) async fn open(
@@ -252,15 +249,15 @@ impl KeyReader {
                     server: server.clone(),
                     connection: Some(connection),
                     cluster_facts: client.cluster_facts(),
-                    record_with_entries: None,
+                    record_with_copies: None,
                 };
                 let check = async |connection: &mut PrimaryConnection| {
                     check_reader(connection, server, config).await?;
                     let record = Key::internal(config.key_prefix(), "node");
                     let is_guarded = config.settings.safety == Safety::Guarded;
-                    Ok((is_guarded && entries_count(connection, &record).await?).then_some(record))
+                    Ok((is_guarded && copies_count(connection, &record).await?).then_some(record))
                 };
-                reader.record_with_entries = reader.call(check).await?;
+                reader.record_with_copies = reader.call(check).await?;
                 Ok(reader)
             }
             Err(cause) => Err(ServerReport::new(server.address(), Vote::refused(cause))),

@@ -12,13 +12,13 @@ use crate::token::label_of;
 
 impl Dataset {
     /// Runs an operation on a key and its entry. `now` is the server's clock in milliseconds.
-    pub(crate) fn run_with_entries(&mut self, request: &Request, now: u64) -> ServerAnswer {
+    pub(crate) fn run_with_copies(&mut self, request: &Request, now: u64) -> ServerAnswer {
         let Request { op, key, token } = request;
-        let entry = self.entries.get(key, now).cloned();
-        let left = self.entries.remaining(key, now).unwrap_or_default();
+        let copy = self.lock_copies.get(key, now).cloned();
+        let left = self.lock_copies.remaining(key, now).unwrap_or_default();
         if let Op::Acquire { ttl, .. } | Op::Restore { ttl } = *op {
-            match (self.held.get(key, now), entry) {
-                (None, None) => return self.set_with_entry(request, millis(ttl), now),
+            match (self.held.get(key, now), copy) {
+                (None, None) => return self.set_with_copy(request, millis(ttl), now),
                 (None, Some(holder)) => self.held.set(key.clone(), holder, now, now + left),
                 (Some(_), _) => {}
             }
@@ -27,7 +27,7 @@ impl Dataset {
         let answer = self.compare(request, now);
         match *op {
             Op::Release | Op::ReleaseAndRead => {
-                for locks in [&mut self.held, &mut self.entries] {
+                for locks in [&mut self.held, &mut self.lock_copies] {
                     if locks.get(key, now) == Some(token) {
                         locks.remove(key);
                     }
@@ -35,8 +35,8 @@ impl Dataset {
                 answer
             }
             _ if answer != ServerAnswer::Granted => answer,
-            Op::Expire { ttl } => self.set_with_entry(request, millis(ttl), now),
-            Op::Extend { ttl } | Op::Renew { ttl } => self.extend_with_entry(request, ttl, now),
+            Op::Expire { ttl } => self.set_with_copy(request, millis(ttl), now),
+            Op::Extend { ttl } | Op::Renew { ttl } => self.extend_with_copy(request, ttl, now),
             _ => answer,
         }
     }
@@ -45,7 +45,7 @@ impl Dataset {
     /// if one of them has that token, and neither has another token.
     fn compare(&self, Request { key, token, .. }: &Request, now: u64) -> ServerAnswer {
         let mut answer = ServerAnswer::NotHeld;
-        for locks in [&self.held, &self.entries] {
+        for locks in [&self.held, &self.lock_copies] {
             match locks.get(key, now) {
                 Some(holder) if holder != token => {
                     return ServerAnswer::Held {
@@ -61,18 +61,18 @@ impl Dataset {
     }
 
     /// Sets the key and its entry to expire after `ttl`, or later if either has more time left.
-    pub(super) fn extend_with_entry(
+    pub(super) fn extend_with_copy(
         &mut self,
         request: &Request,
         ttl: Duration,
         now: u64,
     ) -> ServerAnswer {
-        let left = [&self.held, &self.entries].map(|locks| locks.remaining(&request.key, now));
-        self.set_with_entry(request, left.into_iter().flatten().fold(millis(ttl), u64::max), now)
+        let left = [&self.held, &self.lock_copies].map(|locks| locks.remaining(&request.key, now));
+        self.set_with_copy(request, left.into_iter().flatten().fold(millis(ttl), u64::max), now)
     }
 
-    fn set_with_entry(&mut self, request: &Request, ttl: u64, now: u64) -> ServerAnswer {
-        for locks in [&mut self.held, &mut self.entries] {
+    fn set_with_copy(&mut self, request: &Request, ttl: u64, now: u64) -> ServerAnswer {
+        for locks in [&mut self.held, &mut self.lock_copies] {
             locks.set(request.key.clone(), request.token.clone(), now, now.saturating_add(ttl));
         }
         ServerAnswer::Granted

@@ -20,7 +20,7 @@
 //!
 //! Entries don't expire by themselves. So each read of the server's state may run one step of the
 //! *sweep* (`scripts/sweep.lua`), which removes the expired entries of one page of fields. The
-//! `swept` field has the next page, so all processes share one sweep. `recovery/poll.rs` reads more
+//! `swept` field has the next page, so all processes share one sweep. `supervisor/poll.rs` reads more
 //! often while the steps free much memory.
 
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(super) fn is_acquisition(call: &Call) -> bool {
 
 /// Writes one call, or several acquisitions, as one call of `with_entries.lua`. A single call gets
 /// the same reply as on a server without entries. Several acquisitions get an array of replies.
-pub(super) fn encode_with_entries(
+pub(super) fn encode_with_copies(
     requests: &mut Requests,
     calls: &[Call],
     by: ScriptBy,

@@ -9,7 +9,7 @@
 //!    counts from the start of the server that started last.
 //! 2. Its counters can be set above all earlier fencing tokens. The opener reads them from the
 //!    group only after the wait, because until then an attempt may still complete a larger token.
-//!    [`opening()`] chooses the value.
+//!    [`quarantine_end()`] chooses the value.
 //! 3. No report suggests that processes with another configuration hold the same keys on other
 //!    servers.
 
@@ -23,16 +23,16 @@ use crate::cause::CauseKind;
 use crate::clock::until;
 use crate::group::Group;
 use crate::protocol::answer::Vote;
-use crate::protocol::op::{Op, OpenReason};
-use crate::protocol::opening::{ServerState, opening};
+use crate::protocol::op::{Op, QuarantineEndReason};
+use crate::protocol::quarantine_end::{ServerState, quarantine_end};
 use crate::protocol::stage::Stage;
 use crate::protocol::stage::{ReportedStage, stage_of_lost};
 use crate::protocol::votes::{ServerAnswer, majority};
 use crate::quarantine::report::{Quarantine, Reason};
 use crate::quarantine::state::{Report, State};
-use crate::recovery::overdue::OverdueLog;
-use crate::recovery::poll::poll_states;
-use crate::recovery::read_states::{answered, read_states};
+use crate::supervisor::overdue::OverdueLog;
+use crate::supervisor::poll::poll_states;
+use crate::supervisor::read_states::{answered, read_states};
 
 /// The time between two tries to end a quarantine. The pause doubles up to `MAX_PAUSE` while no
 /// server changes its state.
@@ -40,17 +40,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Ends the quarantines of a group, until the group is dropped or `closing` is set. Calls
-/// `reopened` when a server votes again, or has a new incarnation. `others` are the other groups of
+/// `on_voting` when a server votes again, or has a new incarnation. `others` are the other groups of
 /// this process.
-pub(crate) async fn open_servers(
+pub(crate) async fn end_quarantines(
     group: Weak<Group>,
     others: Vec<Weak<Group>>,
-    reopened: impl Fn(&Arc<Group>),
+    on_voting: impl Fn(&Arc<Group>),
     closing: Arc<SetOnce<()>>,
 ) {
     tokio::select! {
         biased;
-        () = follow_states(group.clone(), others, reopened, closing) => {}
+        () = follow_states(group.clone(), others, on_voting, closing) => {}
         never = poll_states(group) => match never {},
     }
 }
@@ -59,25 +59,25 @@ pub(crate) async fn open_servers(
 async fn follow_states(
     group: Weak<Group>,
     others: Vec<Weak<Group>>,
-    reopened: impl Fn(&Arc<Group>),
+    on_voting: impl Fn(&Arc<Group>),
     closing: Arc<SetOnce<()>>,
 ) {
     let Some(states) = group.upgrade().map(|group| Arc::clone(group.states())) else { return };
-    let mut open: Option<Vec<Option<Arc<str>>>> = None;
+    let mut voting: Option<Vec<Option<Arc<str>>>> = None;
     let mut pause = PAUSE;
     let mut overdue = OverdueLog::default();
     loop {
         let wake = {
             let Some(group) = group.upgrade() else { return };
             tokio::select! {
-                () = open_due(&group, &others) => {}
+                () = end_due_quarantines(&group, &others) => {}
                 () = closing.wait() => return,
             }
             let reports = group.reports();
-            let now_open: Vec<_> = reports.iter().map(incarnation_of).collect();
-            let before = open.replace(now_open.clone()).unwrap_or_else(|| now_open.clone());
-            if before.iter().zip(&now_open).any(|(before, now)| now.is_some() && before != now) {
-                reopened(&group);
+            let now_voting: Vec<_> = reports.iter().map(incarnation_of).collect();
+            let before = voting.replace(now_voting.clone()).unwrap_or_else(|| now_voting.clone());
+            if before.iter().zip(&now_voting).any(|(before, now)| now.is_some() && before != now) {
+                on_voting(&group);
                 pause = PAUSE;
             }
             let quarantines: Vec<_> = reports.iter().map(quarantine_of).collect();
@@ -96,15 +96,15 @@ async fn follow_states(
 /// time at which the next quarantine is due, or `later` if that is sooner. The opener checks by
 /// `later` in any case, because a change in another group can end a quarantine early. Returns
 /// `None` if no server is in quarantine or has a wrong clock.
-fn next_check(reports: &[Option<Report>], opens_fresh: bool, later: Instant) -> Option<Instant> {
+fn next_check(reports: &[Option<Report>], may_end_early: bool, later: Instant) -> Option<Instant> {
     let now = Instant::now();
-    let due = due_at(reports, opens_fresh).into_iter().flatten().filter(|due| *due > now).min();
+    let due = due_at(reports, may_end_early).into_iter().flatten().filter(|due| *due > now).min();
     let has_work = |report| is_skewed(report) || quarantine_of(report).is_some();
     reports.iter().any(has_work).then(|| due.map_or(later, |due| due.min(later)))
 }
 
 /// Ends the quarantines that may end, and quarantines servers with a wrong clock.
-async fn open_due(group: &Group, others: &[Weak<Group>]) {
+async fn end_due_quarantines(group: &Group, others: &[Weak<Group>]) {
     let reports = group.reports();
     if reports.iter().any(is_skewed) {
         distrust_wrong_clocks(group).await;
@@ -119,7 +119,7 @@ async fn open_due(group: &Group, others: &[Weak<Group>]) {
         .map(|number| number.filter(|&number| number != 0))
         .collect();
     if due.iter().any(Option::is_some) {
-        try_to_open(group, &due, others).await;
+        try_to_end_quarantines(group, &due, others).await;
     }
 }
 
@@ -162,15 +162,15 @@ fn has_majority(
 }
 
 /// When the quarantine of each server is due to end. A quarantine normally counts from the first
-/// time that a process reached the server after its loss of data. If `opens_fresh` is set and no
+/// time that a process reached the server after its loss of data. If `may_end_early` is set and no
 /// server has granted a lock since its start, the quarantine may instead count from the start of
 /// the server that started last.
-fn due_at(reports: &[Option<Report>], opens_fresh: bool) -> Vec<Option<Instant>> {
+fn due_at(reports: &[Option<Report>], may_end_early: bool) -> Vec<Option<Instant>> {
     let due_if_fresh = |report: &Option<Report>| {
         report.as_ref()?.observed.latest.checked_add(quarantine_of(report)?.time_left_if_fresh?)
     };
     let all: Option<Vec<Instant>> = reports.iter().map(due_if_fresh).collect();
-    let all_due = if opens_fresh { all.and_then(|all| all.into_iter().max()) } else { None };
+    let all_due = if may_end_early { all.and_then(|all| all.into_iter().max()) } else { None };
     let due = |report: &Option<Report>| {
         let due = report.as_ref()?.observed.latest.checked_add(quarantine_of(report)?.time_left)?;
         Some(all_due.map_or(due, |all_due| all_due.min(due)))
@@ -179,18 +179,18 @@ fn due_at(reports: &[Option<Report>], opens_fresh: bool) -> Vec<Option<Instant>>
 }
 
 /// For each server, the number that identifies its quarantine, if that quarantine may end now.
-fn due_now(reports: &[Option<Report>], opens_fresh: bool) -> Vec<Option<u64>> {
+fn due_now(reports: &[Option<Report>], may_end_early: bool) -> Vec<Option<u64>> {
     let now = Instant::now();
     let number_if_due = |(report, due): (&Option<Report>, Option<Instant>)| {
         let quarantine = quarantine_of(report)?;
         (due? <= now).then_some(quarantine.number)
     };
-    reports.iter().zip(due_at(reports, opens_fresh)).map(number_if_due).collect()
+    reports.iter().zip(due_at(reports, may_end_early)).map(number_if_due).collect()
 }
 
 /// Whether all servers are in a quarantine that is already due, so that the first process to
 /// connect will end it.
-pub(crate) fn opens_at_once(group: &Group) -> bool {
+pub(crate) fn quarantines_end_at_once(group: &Group) -> bool {
     due_now(&group.reports(), true).iter().all(Option::is_some)
 }
 
@@ -215,13 +215,17 @@ async fn distrust_wrong_clocks(group: &Group) {
 /// Those quarantines must have been due before this call. Until a quarantine is due, an attempt may
 /// still complete its majority with a vote that the server gave before it lost its data. Counters
 /// that are read sooner could miss the fencing token of that attempt.
-async fn try_to_open(group: &Group, due: &[Option<u64>], others: &[Weak<Group>]) {
+async fn try_to_end_quarantines(group: &Group, due: &[Option<u64>], others: &[Weak<Group>]) {
     let reports = read_states(group).await;
-    let reason = if reports.iter().all(is_fresh) { OpenReason::Fresh } else { OpenReason::Due };
+    let reason = if reports.iter().all(is_fresh) {
+        QuarantineEndReason::Fresh
+    } else {
+        QuarantineEndReason::Due
+    };
 
     // A server may have begun another quarantine since `due` was computed. The new quarantine must
     // not end yet.
-    let may_open: Vec<Option<&Quarantine>> = reports
+    let may_end: Vec<Option<&Quarantine>> = reports
         .iter()
         .zip(due)
         .map(|(report, due)| {
@@ -230,10 +234,12 @@ async fn try_to_open(group: &Group, due: &[Option<u64>], others: &[Weak<Group>])
         .collect();
     let states: Vec<ServerState> = reports
         .iter()
-        .zip(&may_open)
+        .zip(&may_end)
         .map(|(report, quarantine)| state_of(report.as_ref(), reason, quarantine.is_some()))
         .collect();
-    let Some(counters) = opening(&states, group.states().proposals().clock()) else { return };
+    let Some(counters) = quarantine_end(&states, group.states().proposals().clock()) else {
+        return;
+    };
     if may_conflict_with_other_configuration(group, &reports, &states) {
         return;
     }
@@ -247,14 +253,14 @@ async fn try_to_open(group: &Group, due: &[Option<u64>], others: &[Weak<Group>])
     }
 
     let reason = match reason {
-        OpenReason::Due if has_majority_kept_data => OpenReason::Kept,
+        QuarantineEndReason::Due if has_majority_kept_data => QuarantineEndReason::Kept,
         reason => reason,
     };
     let longest = reports.iter().flatten().filter_map(longest_of).max().unwrap_or_default();
     let stage = stage_after_quarantine(&reports, others).await;
-    let open = |(server, quarantine): (usize, Option<&Quarantine>)| {
+    let end_quarantine = |(server, quarantine): (usize, Option<&Quarantine>)| {
         let quarantine = quarantine?;
-        let open = Op::Open {
+        let op = Op::EndQuarantine {
             number: quarantine.number,
             longest,
             value: counters.value,
@@ -262,9 +268,9 @@ async fn try_to_open(group: &Group, due: &[Option<u64>], others: &[Weak<Group>])
             reason: reason.for_quarantine(quarantine),
             stage,
         };
-        Some(group.post_about_state(server, open))
+        Some(group.post_about_state(server, op))
     };
-    answered(may_open.into_iter().enumerate().filter_map(open)).await;
+    answered(may_end.into_iter().enumerate().filter_map(end_quarantine)).await;
 }
 
 /// Whether processes with another configuration may still hold keys of this group, so that no
@@ -310,7 +316,7 @@ async fn stage_after_quarantine(reports: &[Option<Report>], others: &[Weak<Group
     stage_of_lost(&stages, others_accept_next)
 }
 
-impl OpenReason {
+impl QuarantineEndReason {
     /// Replaces `Fresh` with `Due` if the ordinary quarantine is over. With `Fresh` the script
     /// would wait for `time_left_if_fresh`, which can end a little later.
     fn for_quarantine(self, quarantine: &Quarantine) -> Self {
@@ -324,7 +330,7 @@ impl OpenReason {
 /// Whether a majority of every other group accepts the next configuration of a resharding. If so,
 /// no process with the previous configuration can get a lock in those groups.
 async fn accept_next(others: &[Weak<Group>]) -> bool {
-    let accepts_next = |report: &&Report| matches!(&report.state, State::Voting(open) if open.stage == Stage::Next);
+    let accepts_next = |report: &&Report| matches!(&report.state, State::Voting(voting) if voting.stage == Stage::Next);
     for group in others {
         let Some(group) = group.upgrade() else { return false };
         let reports = read_states(&group).await;
@@ -337,10 +343,11 @@ async fn accept_next(others: &[Weak<Group>]) -> bool {
 
 fn reported_stage(report: &Option<Report>) -> Option<ReportedStage> {
     match &report.as_ref()?.state {
-        State::Voting(open) => Some(ReportedStage { stage: open.stage, is_kept: true }),
-        State::Quarantined(closed) => {
-            Some(ReportedStage { stage: closed.stage, is_kept: closed.highest_counter.is_some() })
-        }
+        State::Voting(voting) => Some(ReportedStage { stage: voting.stage, is_kept: true }),
+        State::Quarantined(quarantined) => Some(ReportedStage {
+            stage: quarantined.stage,
+            is_kept: quarantined.highest_counter.is_some(),
+        }),
         State::Refused(_) => None,
     }
 }
@@ -382,16 +389,17 @@ fn longest_of(report: &Report) -> Option<u64> {
     }
 }
 
-fn state_of(report: Option<&Report>, reason: OpenReason, was_due: bool) -> ServerState {
+fn state_of(report: Option<&Report>, reason: QuarantineEndReason, was_due: bool) -> ServerState {
     match report.map(|report| &report.state) {
-        Some(State::Voting(open)) => {
-            ServerState::Kept { highest: open.highest_counter, floor: open.floor }
+        Some(State::Voting(voting)) => {
+            ServerState::Kept { highest: voting.highest_counter, floor: voting.floor }
         }
         Some(State::Quarantined(Quarantine { highest_counter: Some(highest), floor, .. })) => {
             ServerState::Kept { highest: *highest, floor: *floor }
         }
         Some(State::Quarantined(quarantine))
-            if was_due && (reason == OpenReason::Fresh || quarantine.time_left.is_zero()) =>
+            if was_due
+                && (reason == QuarantineEndReason::Fresh || quarantine.time_left.is_zero()) =>
         {
             ServerState::Lost
         }
@@ -413,7 +421,7 @@ mod tests {
             highest_counter: None,
             counter_high_water: 0,
             evicts_record: false,
-            may_have_entries: false,
+            may_have_copies: false,
             floor: 0,
             longest_lifetime_ms: 0,
             time_left_if_fresh: Some(Duration::from_millis(6)),
@@ -423,8 +431,11 @@ mod tests {
         let over = quarantine(Duration::ZERO);
         let under_way = quarantine(Duration::from_secs(9));
 
-        assert_eq!(OpenReason::Fresh.for_quarantine(&over), OpenReason::Due);
-        assert_eq!(OpenReason::Fresh.for_quarantine(&under_way), OpenReason::Fresh);
-        assert_eq!(OpenReason::Kept.for_quarantine(&over), OpenReason::Kept);
+        assert_eq!(QuarantineEndReason::Fresh.for_quarantine(&over), QuarantineEndReason::Due);
+        assert_eq!(
+            QuarantineEndReason::Fresh.for_quarantine(&under_way),
+            QuarantineEndReason::Fresh
+        );
+        assert_eq!(QuarantineEndReason::Kept.for_quarantine(&over), QuarantineEndReason::Kept);
     }
 }

@@ -20,12 +20,12 @@ use crate::protocol::reply::Reply;
 
 /// The replies to one call, while they wait for a probe.
 #[derive(Debug)]
-pub(super) struct UnprovenVotes {
+pub(super) struct UnconfirmedVotes {
     replies: Vec<Reply>,
     timer: Pin<Box<Sleep>>,
 }
 
-impl UnprovenVotes {
+impl UnconfirmedVotes {
     pub(super) fn new(replies: Vec<Reply>, wait_until: Instant) -> Self {
         Self { replies, timer: Box::pin(sleep_until(wait_until)) }
     }
@@ -41,12 +41,12 @@ impl UnprovenVotes {
         // This also wakes the task when a probe of another connection has ended.
         connection.poll_probes(cx)?;
         if let Some(check) = connection.address_check()
-            && !check.is_proven()
+            && !check.is_confirmed()
         {
             if !check.probes_fail() && Instant::now() < self.timer.deadline() {
                 ready!(self.timer.as_mut().poll(cx));
             }
-            self.fail_votes(call, &check.lack_of_proof());
+            self.fail_votes(call, &check.lack_of_confirmation());
         }
         Poll::Ready(Ok(take(&mut self.replies)))
     }

@@ -16,7 +16,7 @@ use crate::token::Token;
 
 /// The entry of a lock: its copy in the server record, which outlasts the eviction of its key.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct LockCopy {
     pub(super) key: Vec<u8>,
     pub(super) token: Token,
     pub(super) left: Duration,
@@ -25,7 +25,7 @@ pub(super) struct Entry {
 /// Whether the entries in the server record count as held locks. They count while the server record
 /// has an eviction notice. A quarantine may have removed that notice, so they also count during a
 /// quarantine, until the sweep has removed all of them.
-pub(super) async fn entries_count(
+pub(super) async fn copies_count(
     connection: &mut PrimaryConnection,
     record: &Key,
 ) -> Result<bool, Cause> {
@@ -61,7 +61,7 @@ pub(super) async fn read(
     connection: &mut PrimaryConnection,
     record: &Key,
     fields: impl ExactSizeIterator<Item = u16>,
-) -> Result<Vec<Entry>, Cause> {
+) -> Result<Vec<LockCopy>, Cause> {
     let requests = connection.requests();
     requests.command(1).arg("TIME");
     {
@@ -82,10 +82,10 @@ pub(super) async fn read(
     Ok(fields.flatten().filter_map(|line| parse(line, now)).collect())
 }
 
-fn parse(line: &[u8], now: u64) -> Option<Entry> {
+fn parse(line: &[u8], now: u64) -> Option<LockCopy> {
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let ends: u64 = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
     let token = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
     let left = Duration::from_millis(ends.checked_sub(now)?);
-    Some(Entry { key: percent_decode(parts.next()?).collect(), token, left })
+    Some(LockCopy { key: percent_decode(parts.next()?).collect(), token, left })
 }

@@ -6,11 +6,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::LockError;
 use crate::group::Group;
-use crate::protocol::op::{Op, OpenReason};
+use crate::protocol::op::{Op, QuarantineEndReason};
 use crate::protocol::stage::Stage;
 use crate::quarantine::report::{Quarantine, Reason};
 use crate::quarantine::state::State;
-use crate::recovery::read_states::{answered, read_states, server_reports};
+use crate::supervisor::read_states::{answered, read_states, server_reports};
 
 /// The time between two tries to end the quarantines.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -44,16 +44,16 @@ pub(crate) async fn provision(group: &Group, dry: bool) -> Result<bool, LockErro
     // Start the fencing counters at the current time. Fencing tokens follow the clock, so this
     // value is above the tokens of any servers that these servers replace.
     let value = group.states().proposals().clock();
-    let open = |&(server, number, longest): &(usize, u64, u64)| {
-        let reason = OpenReason::New;
-        let open = Op::Open { number, longest, value, floor: 0, reason, stage: Stage::None };
-        group.post_about_state(server, open)
+    let end_quarantine = |&(server, number, longest): &(usize, u64, u64)| {
+        let reason = QuarantineEndReason::New;
+        let op = Op::EndQuarantine { number, longest, value, floor: 0, reason, stage: Stage::None };
+        group.post_about_state(server, op)
     };
     // Retry here, because the caller can't retry. Once some servers vote, another call of
     // `provision` would find the group in use, and do nothing.
     let give_up = Instant::now() + RETRY_PERIOD;
     loop {
-        let answers = answered(new.iter().map(open)).await;
+        let answers = answered(new.iter().map(end_quarantine)).await;
         let mut answers = answers.iter();
         new.retain(|_| !answers.next().is_some_and(|vote| vote.answer.is_vote()));
         if new.is_empty() {

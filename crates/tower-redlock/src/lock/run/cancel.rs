@@ -11,7 +11,7 @@ use super::fate::{Dropped, Fate, fate_of};
 use super::shed::note_return;
 use crate::last_warning::warn_if_due;
 use crate::lock::backlog::AFTER_DISCONNECT;
-use crate::lock::counters::Stop;
+use crate::lock::counters::CancelReason;
 use crate::lock::owner::ScopeOwner;
 use crate::lock::request_state::RequestState;
 
@@ -35,7 +35,7 @@ impl<'r> Running<'r> {
         if has_returned {
             note_return(request);
         } else if !self.owner.is_shared() {
-            report_stop(request, Stop::Lost, self.method);
+            report_cancellation(request, CancelReason::Lost, self.method);
         }
     }
 }
@@ -51,11 +51,11 @@ impl Drop for Running<'_> {
             return;
         }
         keep_keys(request);
-        let stop = request.held().stop;
-        match stop {
-            Some(stop) => report_stop(request, stop, self.method),
+        let cancel_reason = request.held().cancel_reason;
+        match cancel_reason {
+            Some(cancel_reason) => report_cancellation(request, cancel_reason, self.method),
             // The outer layer that has stopped the handler reports it.
-            None if request.is_stopping() => {}
+            None if request.is_cancelling() => {}
             None => warn_of_shutdown(request, self.method),
         }
     }
@@ -63,8 +63,8 @@ impl Drop for Running<'_> {
 
 /// Notes that this layer is about to drop its handler or stream, and keeps the keys. Inner layers then do
 /// not take the drop for a disconnect.
-pub(in crate::lock) fn stop_work(request: &RequestState, stop: Stop) {
-    request.held().stop = Some(stop);
+pub(in crate::lock) fn cancel_work(request: &RequestState, cancel_reason: CancelReason) {
+    request.held().cancel_reason = Some(cancel_reason);
     keep_keys(request);
 }
 
@@ -76,31 +76,35 @@ fn keep_keys(request: &RequestState) {
 }
 
 /// Counts and logs that this layer has stopped its handler.
-pub(super) fn report_stop(request: &RequestState, stop: Stop, method: &Method) {
+pub(super) fn report_cancellation(
+    request: &RequestState,
+    cancel_reason: CancelReason,
+    method: &Method,
+) {
     let settings = &request.settings;
-    stop.count(settings.name, 1);
+    cancel_reason.count(settings.name, 1);
     let keys: Vec<Key> = request.held().keys().cloned().collect();
     let about = settings.about(&keys);
-    match stop {
+    match cancel_reason {
         // The rejection of the request is logged instead.
-        Stop::Lost => {}
-        Stop::Abandoned => warn_if_due!(
-            settings.state.last_stopped,
+        CancelReason::Lost => {}
+        CancelReason::Abandoned => warn_if_due!(
+            settings.state.last_cancelled,
             name = about.name(),
             key = about.keys(),
             %method,
             "a handler was stopped halfway, because it has outlived its client by \
              {AFTER_DISCONNECT:?}; if it needs more time, set `finish_within` on its layer"
         ),
-        Stop::CutBody => warn_if_due!(
-            settings.state.last_cut_body,
+        CancelReason::TruncatedBody => warn_if_due!(
+            settings.state.last_truncated_body,
             name = about.name(),
             key = about.keys(),
             %method,
             "a handler was stopped halfway, because its request body has failed and its client \
              has left; if it has to go on after that error, set `finish_within` on its layer"
         ),
-        Stop::Stream => warn_if_due!(
+        CancelReason::Stream => warn_if_due!(
             settings.state.last_stream,
             name = about.name(),
             key = about.keys(),
@@ -118,7 +122,7 @@ pub(in crate::lock) fn warn_of_abandoned(owner: &ScopeOwner, method: &Method) {
         return;
     }
     let settings = owner.settings();
-    Stop::Abandoned.count(settings.name, 1);
+    CancelReason::Abandoned.count(settings.name, 1);
     warn_if_due!(
         settings.state.last_abandoned,
         name = settings.about(&[]).name(),

@@ -26,7 +26,7 @@ const MAX_DELAY: Duration = Duration::from_secs(300);
 const SPREAD: u32 = 8;
 
 #[derive(Debug, Default)]
-pub(crate) struct StandbyDelay {
+pub(crate) struct WatchdogDelay {
     pub(crate) locks: OnceLock<Weak<dyn HeldLocks>>,
     ends: Mutex<Ends>,
 }
@@ -41,7 +41,7 @@ struct Ends {
     of_spread: Option<Instant>,
 }
 
-impl StandbyDelay {
+impl WatchdogDelay {
     /// Records that another lane begins an attempt to connect.
     pub(super) fn attempt_begins(&self) {
         self.ends.lock().of_outage = Some(Instant::now() + MAX_DELAY);
@@ -72,7 +72,7 @@ impl StandbyDelay {
             return false;
         }
         let locks = self.locks.get().and_then(Weak::upgrade);
-        locks.is_some_and(|locks| !locks.need_standby())
+        locks.is_some_and(|locks| !locks.need_watchdog())
     }
 }
 
@@ -87,14 +87,14 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     impl HeldLocks for bool {
-        fn need_standby(&self) -> bool {
+        fn need_watchdog(&self) -> bool {
             *self
         }
     }
 
     /// The seconds that a standby waits after what another lane has recorded.
-    async fn wait_after(record: impl AsyncFnOnce(&StandbyDelay), is_needed: bool) -> u64 {
-        let delay = StandbyDelay::default();
+    async fn wait_after(record: impl AsyncFnOnce(&WatchdogDelay), is_needed: bool) -> u64 {
+        let delay = WatchdogDelay::default();
         let locks: Arc<dyn HeldLocks> = Arc::new(is_needed);
         delay.locks.set(Arc::downgrade(&locks)).unwrap();
         record(&delay).await;
@@ -105,7 +105,7 @@ mod tests {
         began.elapsed().as_secs()
     }
 
-    async fn fail_for_20_seconds(delay: &StandbyDelay) {
+    async fn fail_for_20_seconds(delay: &WatchdogDelay) {
         for _ in 0..20 {
             delay.attempt_begins();
             sleep(SECOND).await;
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn standbys_follow_a_prompt_connection_at_once_even_after_a_long_outage() {
-        let reboot = async |delay: &StandbyDelay| {
+        let reboot = async |delay: &WatchdogDelay| {
             fail_for_20_seconds(delay).await;
             delay.connected(SECOND, SECOND);
         };
@@ -124,7 +124,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn standbys_spread_out_after_a_slow_connection_even_if_a_stall_follows() {
         for stalls in [false, true] {
-            let slow = async |delay: &StandbyDelay| {
+            let slow = async |delay: &WatchdogDelay| {
                 delay.connected(2 * SECOND, SECOND);
                 if stalls {
                     delay.attempt_begins();
@@ -145,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stall_leaves_no_delay_behind() {
-        let stall = async |delay: &StandbyDelay| {
+        let stall = async |delay: &WatchdogDelay| {
             fail_for_20_seconds(delay).await;
             delay.caught_up();
         };

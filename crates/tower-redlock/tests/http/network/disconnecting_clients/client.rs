@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::case::{Case, Leave, PARTS, Protocol};
+use super::case::{Case, Disconnection, PARTS, Protocol};
 
 pub(super) enum Client {
     Http1(Option<TcpStream>),
@@ -58,15 +58,17 @@ impl Client {
         }
     }
 
-    pub(super) async fn leave(&mut self, leave: Leave) {
-        match (self, leave) {
-            (Self::Http1(socket), Leave::Close) => {
+    pub(super) async fn disconnect(&mut self, disconnection: Disconnection) {
+        match (self, disconnection) {
+            (Self::Http1(socket), Disconnection::Close) => {
                 socket.as_mut().unwrap().shutdown().await.unwrap()
             }
             (Self::Http1(socket), _) => socket.take().unwrap().set_zero_linger().unwrap(),
-            (Self::Http2(client), Leave::Close) => client.connection.abort(),
-            (Self::Http2(client), Leave::QuietReset) => client.request.send_reset(Reason::NO_ERROR),
-            (Self::Http2(client), Leave::EndAfterDeadline) => {
+            (Self::Http2(client), Disconnection::Close) => client.connection.abort(),
+            (Self::Http2(client), Disconnection::QuietReset) => {
+                client.request.send_reset(Reason::NO_ERROR)
+            }
+            (Self::Http2(client), Disconnection::EndAfterDeadline) => {
                 // This fails if the server has dropped the body, and has reset the stream.
                 let _sent_or_reset = client.request.send_data(Bytes::new(), true);
             }

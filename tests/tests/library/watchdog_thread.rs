@@ -150,14 +150,14 @@ fn a_handler_that_blocks_keeps_its_lock_when_the_server_restarts() {
 fn a_handler_that_blocks_keeps_its_lock_while_the_server_accepts_no_connection() {
     // Each connection of the library ends its handshake with this command, and the first one has
     // locked since.
-    let standby_is_connected = async |server: &RedisServer| {
+    let watchdog_is_connected = async |server: &RedisServer| {
         eventually(HANG, "the connection of the standby", async || {
             let clients: String = server.try_run("CLIENT LIST").await.unwrap();
             clients.lines().any(|line| line.contains(" user=default ") && line.contains("cmd=mget"))
         })
         .await;
     };
-    blocks(standby_is_connected, async |server| {
+    blocks(watchdog_is_connected, async |server| {
         let mut admin = server.connection().await;
         cmd("CONFIG").arg(&["SET", "maxclients", "1"]).exec_async(&mut admin).await.unwrap();
         let mut left = i64::MAX;
@@ -199,7 +199,7 @@ fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered(
     let servers = Runtime::new().unwrap();
     let server = servers.block_on(RedisServer::start());
     let address = servers.block_on(Proxy::in_front_of(&server));
-    let of_standby = servers.block_on(Proxy::in_front_of(&server));
+    let of_watchdog = servers.block_on(Proxy::in_front_of(&server));
     let config = Config::servers([address.url()])
         .key_prefix("")
         .ttl(TTL)
@@ -209,15 +209,15 @@ fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered(
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
         redlock.lock("first").renew(false).wait(HANG).await.unwrap().release().await;
-        address.lead_new_connections_to_ports(&[of_standby.port()]);
+        address.lead_new_connections_to_ports(&[of_watchdog.port()]);
         let guard = redlock.lock("order").wait(HANG).await.unwrap();
         let valid_until = guard.valid_until();
         let hold_a_renewal = async || {
             let is_renewed = async || guard.valid_until() > valid_until + TTL / 8;
             eventually(HANG, "a renewal", is_renewed).await;
-            of_standby.delay_handshakes(HANG);
-            of_standby.hold_open_connections();
-            eventually(HANG, "the next renewal", async || of_standby.held_requests() > 0).await;
+            of_watchdog.delay_handshakes(HANG);
+            of_watchdog.hold_open_connections();
+            eventually(HANG, "the next renewal", async || of_watchdog.held_requests() > 0).await;
         };
         // This blocks the runtime of the lock, so that the standby renews it.
         thread::scope(|scope| drop(scope.spawn(|| servers.block_on(hold_a_renewal()))));

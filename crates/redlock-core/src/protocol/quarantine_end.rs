@@ -31,7 +31,7 @@ pub enum ServerState {
 
 /// The counters with which servers begin to vote again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Opening {
+pub struct QuarantineEnd {
     /// The value at which all counters begin.
     pub value: u64,
     /// When a majority loses its counters, they begin again at the time on the servers' clocks. The
@@ -46,7 +46,7 @@ pub struct Opening {
 /// `clock` is the time on the servers' clocks in microseconds. It is used only if a majority lost
 /// its data.
 #[must_use]
-pub fn opening(servers: &[ServerState], clock: u64) -> Option<Opening> {
+pub fn quarantine_end(servers: &[ServerState], clock: u64) -> Option<QuarantineEnd> {
     let mut kept = 0;
     let mut lost = 0;
     let mut value = 0;
@@ -64,10 +64,10 @@ pub fn opening(servers: &[ServerState], clock: u64) -> Option<Opening> {
     }
     let quorum = majority(servers.len());
     if kept >= quorum {
-        Some(Opening { value, floor })
+        Some(QuarantineEnd { value, floor })
     } else if lost >= quorum {
         let value = clock.max(value);
-        Some(Opening { value, floor: value })
+        Some(QuarantineEnd { value, floor: value })
     } else {
         None
     }
@@ -84,24 +84,27 @@ mod tests {
 
     #[test]
     fn servers_begin_at_the_largest_counter_of_a_majority_that_kept_its_data() {
-        let restored = |value| Some(Opening { value, floor: 0 });
+        let restored = |value| Some(QuarantineEnd { value, floor: 0 });
 
-        assert_eq!(opening(&[kept(8), kept(5), Lost], 99), restored(8));
-        assert_eq!(opening(&[kept(8), kept(5), Waiting], 99), restored(8));
-        assert_eq!(opening(&[kept(8), kept(5), kept(6)], 99), restored(8));
-        assert_eq!(opening(&[kept(3)], 99), restored(3));
+        assert_eq!(quarantine_end(&[kept(8), kept(5), Lost], 99), restored(8));
+        assert_eq!(quarantine_end(&[kept(8), kept(5), Waiting], 99), restored(8));
+        assert_eq!(quarantine_end(&[kept(8), kept(5), kept(6)], 99), restored(8));
+        assert_eq!(quarantine_end(&[kept(3)], 99), restored(3));
 
         let with_floor = ServerState::Kept { highest: 7, floor: 4 };
-        assert_eq!(opening(&[with_floor, kept(5), Lost], 99), Some(Opening { value: 7, floor: 4 }));
+        assert_eq!(
+            quarantine_end(&[with_floor, kept(5), Lost], 99),
+            Some(QuarantineEnd { value: 7, floor: 4 })
+        );
     }
 
     #[test]
     fn servers_begin_at_the_time_if_a_majority_lost_its_data() {
-        let by_clock = |value| Some(Opening { value, floor: value });
-        assert_eq!(opening(&[kept(8), Lost, Lost], 99), by_clock(99));
-        assert_eq!(opening(&[kept(8), Lost, Lost], 5), by_clock(8));
-        assert_eq!(opening(&[Unknown, Lost, Lost], 99), by_clock(99));
-        assert_eq!(opening(&[Lost], 99), by_clock(99));
+        let by_clock = |value| Some(QuarantineEnd { value, floor: value });
+        assert_eq!(quarantine_end(&[kept(8), Lost, Lost], 99), by_clock(99));
+        assert_eq!(quarantine_end(&[kept(8), Lost, Lost], 5), by_clock(8));
+        assert_eq!(quarantine_end(&[Unknown, Lost, Lost], 99), by_clock(99));
+        assert_eq!(quarantine_end(&[Lost], 99), by_clock(99));
     }
 
     /// A server that does not answer may have kept a larger counter.
@@ -113,8 +116,8 @@ mod tests {
             [Lost, Waiting, Waiting],
             [Lost, Unknown, Unknown],
         ] {
-            assert_eq!(opening(&waiting, 99), None, "{waiting:?}");
+            assert_eq!(quarantine_end(&waiting, 99), None, "{waiting:?}");
         }
-        assert_eq!(opening(&[], 99), None);
+        assert_eq!(quarantine_end(&[], 99), None);
     }
 }

@@ -85,11 +85,11 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
         client.await_response().await;
     }
 
-    if case.leave.has_deadline() {
+    if case.disconnection.has_deadline() {
         run.deadline.cancel();
         run.ended.cancelled().await;
     }
-    client.leave(case.leave).await;
+    client.disconnect(case.disconnection).await;
     if is_noticed_at_once(case) {
         run.ended.cancelled().await;
     }
@@ -128,11 +128,11 @@ async fn a_client_that_leaves_makes_no_service_worse_behind_a_layer() {
         outcome.unwrap_or_else(|_| panic!("{stack:?} hangs: {case:?}"))
     };
     let mut faults = Vec::new();
-    let mut stopped_without_layer = 0;
+    let mut cancelled_without_layer = 0;
 
     for case in Case::all() {
         let bare = run(case, Stack::Bare).await;
-        stopped_without_layer += usize::from(case.sends_whole_body() && !bare.has_finished);
+        cancelled_without_layer += usize::from(case.sends_whole_body() && !bare.has_finished);
 
         for stack in STACKS {
             if waits_for_body(case, stack) && case.timeout != Timeout::Outside {
@@ -147,5 +147,5 @@ async fn a_client_that_leaves_makes_no_service_worse_behind_a_layer() {
     }
 
     assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
-    assert!(stopped_without_layer > 100, "the clients leave in time: {stopped_without_layer}");
+    assert!(cancelled_without_layer > 100, "the clients leave in time: {cancelled_without_layer}");
 }

@@ -3,7 +3,7 @@
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Case {
     pub(super) protocol: Protocol,
-    pub(super) leave: Leave,
+    pub(super) disconnection: Disconnection,
     pub(super) moment: Moment,
     pub(super) handler: Handler,
     pub(super) outer: Outer,
@@ -20,7 +20,7 @@ pub(super) enum Protocol {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leave {
+pub(super) enum Disconnection {
     /// The client closes its connection.
     Close,
     /// The client resets its HTTP/1 connection, or cancels its HTTP/2 stream.
@@ -33,7 +33,7 @@ pub(super) enum Leave {
     EndAfterDeadline,
 }
 
-impl Leave {
+impl Disconnection {
     pub(super) fn has_deadline(self) -> bool {
         matches!(self, Self::Deadline | Self::EndAfterDeadline)
     }
@@ -110,13 +110,13 @@ impl Stack {
 
 impl Case {
     pub(super) fn all() -> Vec<Self> {
+        use Disconnection::{Close, Deadline, EndAfterDeadline, QuietReset, Reset};
         use Handler::{NeverReads, ReadsInLoop, ReadsWhole, Streams, WritesTwice};
-        use Leave::{Close, Deadline, EndAfterDeadline, QuietReset, Reset};
         use Moment::{AfterBody, BeforeBody, DuringResponse, WithinBody};
 
         let mut cases = Vec::new();
         for protocol in [Protocol::Http1, Protocol::Http2, Protocol::Grpc] {
-            for leave in [Close, Reset, QuietReset, Deadline, EndAfterDeadline] {
+            for disconnection in [Close, Reset, QuietReset, Deadline, EndAfterDeadline] {
                 for moment in [BeforeBody, WithinBody, AfterBody, DuringResponse] {
                     for handler in [ReadsWhole, ReadsInLoop, NeverReads, WritesTwice, Streams] {
                         for outer in [Outer::Nothing, Outer::BodyLimit, Outer::Transaction] {
@@ -124,7 +124,7 @@ impl Case {
                             let has_length = false;
                             let case = Self {
                                 protocol,
-                                leave,
+                                disconnection,
                                 moment,
                                 handler,
                                 outer,
@@ -150,7 +150,7 @@ impl Case {
         if self.protocol != Protocol::Grpc {
             cases.push(Self { has_length: true, ..self });
         }
-        if self.leave.has_deadline() {
+        if self.disconnection.has_deadline() {
             cases.push(Self { timeout: Timeout::Between, ..self });
             cases.push(Self { timeout: Timeout::Inside, ..self });
         }
@@ -158,16 +158,19 @@ impl Case {
     }
 
     fn is_possible(self) -> bool {
-        let needs_http2 = matches!(self.leave, Leave::QuietReset | Leave::EndAfterDeadline);
+        let needs_http2 = matches!(
+            self.disconnection,
+            Disconnection::QuietReset | Disconnection::EndAfterDeadline
+        );
         if self.protocol == Protocol::Http1 && needs_http2 {
             return false;
         }
-        if self.leave == Leave::EndAfterDeadline && self.sends_whole_body() {
+        if self.disconnection == Disconnection::EndAfterDeadline && self.sends_whole_body() {
             return false;
         }
         if self.moment == Moment::DuringResponse {
             // A server's deadline ends with the head of the response.
-            return self.handler == Handler::Streams && !self.leave.has_deadline();
+            return self.handler == Handler::Streams && !self.disconnection.has_deadline();
         }
         true
     }

@@ -8,7 +8,7 @@ use redlock_core::config::{CheckPolicy, ServerCheck};
 use redlock_core::locks::Released;
 use redlock_core::{Key, LockError, Redlock};
 use redlock_tests::{
-    Fleet, HANG, LONG_TTL, Optional, RedisCluster, RedisServer, all_vote, eventually, keep_entries,
+    Fleet, HANG, LONG_TTL, Optional, RedisCluster, RedisServer, all_vote, eventually, keep_copies,
     needs, provision,
 };
 use tokio::time::sleep;
@@ -31,7 +31,7 @@ impl<'s> Cache<'s> {
     async fn of(servers: Vec<&'s RedisServer>, holder: Redlock, rival: Redlock) -> Self {
         provision(&holder).await;
         all_vote(&rival).await;
-        keep_entries(servers.iter().copied(), &holder).await;
+        keep_copies(servers.iter().copied(), &holder).await;
         all_vote(&rival).await;
         Self { servers, holder, rival }
     }
@@ -216,7 +216,7 @@ async fn a_server_that_is_out_of_memory_extends_and_releases_evicted_locks_and_n
 async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_field() {
     let fleet = Fleet::start(1).await;
     let Cache { holder, .. } = Cache::on(&fleet, LONG_TTL).await;
-    let entries = async || {
+    let copies = async || {
         let record = format!("HVALS {}:node", Key::RESERVED);
         fleet[0]
             .try_run::<Vec<String>>(&record)
@@ -232,7 +232,7 @@ async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_f
     for key in ["key 2423", "key 2996", "key 3762"] {
         // Like a crash, `min_hold` leaves the entry to end by itself.
         holder.lock(key).min_hold(SHORT / 6).wait(HANG).run(async |_| ()).await.unwrap();
-        assert!(entries().await <= 1, "an entry that has ended is left");
+        assert!(copies().await <= 1, "an entry that has ended is left");
         eventually(HANG, "the end of the lock", async || fleet[0].get(key).await.is_none()).await;
         // An entry can end a millisecond after its key.
         sleep(Duration::from_millis(2)).await;

@@ -7,7 +7,7 @@ use redlock_core::__private::KeyReader;
 use redlock_core::Redlock;
 use redlock_core::locks::Released;
 use redlock_tests::{
-    HANG, LONG_TTL, RedisServer, ServerOptions, all_vote, eventually, keep_entries, provision,
+    HANG, LONG_TTL, RedisServer, ServerOptions, all_vote, eventually, keep_copies, provision,
 };
 
 use super::{SHORT, quarantined, settings};
@@ -35,7 +35,7 @@ const COUNT_ENDED: &str = "local count = 0 \
 
 const RECORD: &str = "{redlock}:node";
 
-async fn ended_entries(server: &RedisServer) -> u64 {
+async fn ended_copies(server: &RedisServer) -> u64 {
     let mut count = redis::cmd("EVAL");
     count.arg(COUNT_ENDED).arg(1).arg(RECORD);
     count.query_async(&mut server.connection().await).await.unwrap()
@@ -53,9 +53,9 @@ fn process(url: &str, ttl: Duration) -> Redlock {
     Redlock::new(settings(&[url], ttl).build().unwrap())
 }
 
-async fn with_entries(server: &RedisServer, redlock: Redlock) -> Redlock {
+async fn with_copies(server: &RedisServer, redlock: Redlock) -> Redlock {
     provision(&redlock).await;
-    keep_entries([server], &redlock).await;
+    keep_copies([server], &redlock).await;
     redlock
 }
 
@@ -74,7 +74,7 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
         let user = format!("user locker on >s3cret resetchannels ~* -@all {WITHOUT_HDEL}{more}");
         let server = RedisServer::options().acl(&user).start().await;
         let url = format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
-        let holder = with_entries(&server, process(&url, LONG_TTL)).await;
+        let holder = with_copies(&server, process(&url, LONG_TTL)).await;
         let _guard = holder.lock("lock").renew(false).wait(HANG).await.unwrap();
         server.run(&["EVAL", LEAVE_ENDED, "1", RECORD, "200"]).await;
         server.evict_all().await;
@@ -82,7 +82,7 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
         let idle = process(&url, SHORT);
         all_vote(&idle).await;
         eventually(HANG, "a record without ended entries", async || {
-            ended_entries(&server).await == 0
+            ended_copies(&server).await == 0
         })
         .await;
         is_denied(&idle).await;
@@ -99,7 +99,7 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
 async fn a_server_that_ended_entries_have_filled_grants_locks_again_even_after_a_restart() {
     let recovers = async |restarts: bool| {
         let server = persistent().maxmemory(8 << 20, "volatile-lru").start().await;
-        with_entries(&server, process(&server.url(), SHORT)).await.shutdown(HANG).await;
+        with_copies(&server, process(&server.url(), SHORT)).await.shutdown(HANG).await;
         server.run(&["EVAL", LEAVE_ENDED, "1", RECORD, "4000"]).await;
         if restarts {
             server.restart().await;
@@ -107,7 +107,7 @@ async fn a_server_that_ended_entries_have_filled_grants_locks_again_even_after_a
         assert!(server.try_run::<()>("SET page 1").await.is_err(), "the server has room");
         let redlock = process(&server.url(), SHORT);
         let _guard = eventually(HANG, "a lock", async || redlock.try_lock("lock").await).await;
-        eventually(HANG, "a small record", async || ended_entries(&server).await == 0).await;
+        eventually(HANG, "a small record", async || ended_copies(&server).await == 0).await;
     };
     tokio::join!(recovers(false), recovers(true));
 }
@@ -144,9 +144,9 @@ async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     // With this `max_ttl`, it reads the state each second, which sweeps the record.
     let redlock = process(&server.url(), SHORT);
     provision(&redlock).await;
-    let entry = "9999999999999 finished:1 job\n";
+    let copy = "9999999999999 finished:1 job\n";
 
-    server.run(&["HSET", RECORD, "entries:0000", entry, "swept", "0 0 0"]).await;
+    server.run(&["HSET", RECORD, "entries:0000", copy, "swept", "0 0 0"]).await;
 
     eventually(HANG, "a record without the entry", async || {
         !server.try_run::<bool>(&format!("HEXISTS {RECORD} entries:0000")).await.unwrap()
@@ -160,7 +160,7 @@ async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
 async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_keeps_its_locks() {
     let server = persistent().start().await;
     let process = |ttl| Redlock::new(settings(&[server.url()], ttl).durable(true).build().unwrap());
-    let holder = with_entries(&server, process(SHORT)).await;
+    let holder = with_copies(&server, process(SHORT)).await;
     let guard = holder.lock("lock").wait(HANG).await.unwrap();
     server.evict_all().await;
     server.restart().await;
@@ -181,7 +181,7 @@ async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_kee
 async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");
     let (primary, replica) = tokio::join!(options.clone().start(), options.start());
-    let first = with_entries(&primary, process(&primary.url(), LONG_TTL)).await;
+    let first = with_copies(&primary, process(&primary.url(), LONG_TTL)).await;
     let run = async |redlock: &Redlock, job: &str| {
         redlock.lock(job).min_hold(LONG_TTL).server_wait(SHORT / 2).run(async |_| ()).await
     };

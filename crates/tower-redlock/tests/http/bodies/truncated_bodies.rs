@@ -1,4 +1,4 @@
-//! A request body that fails before its end. `network::leaving_clients` has the real protocols.
+//! A request body that fails before its end. `network::disconnecting_clients` has the real protocols.
 
 use std::io;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use tower_http::limit::RequestBodyLimitLayer;
 use tower_redlock::RedlockLayer;
 
 use crate::is_held;
-use crate::support::{AFTER_STOP, Gate};
+use crate::support::{AFTER_CANCELLATION, Gate};
 
 const SECOND: Duration = Duration::from_secs(1);
-const LEAVES_AFTER: Duration = Duration::from_secs(2);
+const DISCONNECTS_AFTER: Duration = Duration::from_secs(2);
 
 /// The cut comes before and after the server drops the request.
-const CUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+const TRUNCATIONS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 
 fn lock(redlock: &Redlock, key: &'static str) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), move |_: &Parts| key)
 }
 
-fn cut_after(time: Duration) -> Body {
+fn truncated_after(time: Duration) -> Body {
     let error = stream::once(async move {
         sleep(time).await;
         Err(io::Error::from(io::ErrorKind::ConnectionReset))
@@ -50,58 +50,62 @@ fn saves_anything(gate: &Gate) -> MethodRouter {
 /// Uploads, leaves, and returns after all cuts.
 async fn upload(route: MethodRouter, body: Body) {
     let request = Request::post("/").body(body).unwrap();
-    let _left_or_answered =
-        timeout(LEAVES_AFTER, Router::new().route("/", route).oneshot(request)).await;
+    let _disconnected_or_answered =
+        timeout(DISCONNECTS_AFTER, Router::new().route("/", route).oneshot(request)).await;
     sleep(3 * SECOND).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_handler_that_has_met_the_cut_is_stopped_and_keeps_its_keys() {
-    for cut in CUTS {
+    for truncation in TRUNCATIONS {
         let redlock = Redlock::in_memory();
         let gate = Gate::default();
         let route = saves_anything(&gate).layer((lock(&redlock, "outer"), lock(&redlock, "inner")));
 
-        upload(route, cut_after(cut)).await;
+        upload(route, truncated_after(truncation)).await;
         gate.open();
         sleep(SECOND).await;
 
-        assert_eq!(gate.finished(), 0, "{cut:?}");
-        assert!(is_held(&redlock, "outer").await, "{cut:?}");
-        assert!(is_held(&redlock, "inner").await, "{cut:?}");
-        sleep(AFTER_STOP).await;
-        assert!(!is_held(&redlock, "inner").await, "{cut:?}");
+        assert_eq!(gate.finished(), 0, "{truncation:?}");
+        assert!(is_held(&redlock, "outer").await, "{truncation:?}");
+        assert!(is_held(&redlock, "inner").await, "{truncation:?}");
+        sleep(AFTER_CANCELLATION).await;
+        assert!(!is_held(&redlock, "inner").await, "{truncation:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_handler_that_returns_the_error_of_its_body_frees_its_keys_at_once() {
-    for cut in CUTS {
+    for truncation in TRUNCATIONS {
         // A release on these servers has to be awaited.
         let cluster = Cluster::new(1);
         cluster.server(0).delay(Duration::from_millis(5));
         let redlock = cluster.redlock();
         let layers = (lock(&redlock, "outer"), lock(&redlock, "inner"));
 
-        upload(post(async |_: Bytes| ()).layer(layers), cut_after(cut)).await;
+        upload(post(async |_: Bytes| ()).layer(layers), truncated_after(truncation)).await;
 
-        assert_eq!(cluster.server(0).holders(), [], "{cut:?}");
+        assert_eq!(cluster.server(0).holders(), [], "{truncation:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn with_finish_within_a_handler_goes_on_after_the_cut() {
-    for cut in CUTS {
+    for truncation in TRUNCATIONS {
         let redlock = Redlock::in_memory();
         let gate = Gate::default();
         let inner = lock(&redlock, "inner").finish_within(60 * SECOND).unwrap();
 
-        upload(saves_anything(&gate).layer((lock(&redlock, "outer"), inner)), cut_after(cut)).await;
+        upload(
+            saves_anything(&gate).layer((lock(&redlock, "outer"), inner)),
+            truncated_after(truncation),
+        )
+        .await;
         gate.open();
         sleep(SECOND).await;
 
-        assert_eq!(gate.finished(), 1, "{cut:?}");
-        assert!(!is_held(&redlock, "outer").await, "{cut:?}");
+        assert_eq!(gate.finished(), 1, "{truncation:?}");
+        assert!(!is_held(&redlock, "outer").await, "{truncation:?}");
     }
 }
 
@@ -111,7 +115,7 @@ async fn a_handler_whose_client_stays_goes_on_after_the_cut() {
     gate.open();
     let route = saves_anything(&gate).layer(lock(&Redlock::in_memory(), "order"));
 
-    upload(route, cut_after(SECOND)).await;
+    upload(route, truncated_after(SECOND)).await;
 
     assert_eq!(gate.finished(), 1);
 }
@@ -121,7 +125,8 @@ async fn a_body_over_a_limit_before_the_layer_is_413() {
     let layers = (RequestBodyLimitLayer::new(3), lock(&Redlock::in_memory(), "order"));
     let app = Router::new().route("/", post(async |_: Bytes| ()).layer(layers));
 
-    let response = app.oneshot(Request::post("/").body(cut_after(SECOND)).unwrap()).await.unwrap();
+    let response =
+        app.oneshot(Request::post("/").body(truncated_after(SECOND)).unwrap()).await.unwrap();
 
     assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
 }

@@ -20,7 +20,7 @@ use super::search::Protocol;
 
 /// The protocol, and the limits of the search.
 #[derive(Clone, Debug)]
-pub struct Marks {
+pub struct Canary {
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
 }
@@ -34,7 +34,7 @@ pub struct State {
     record: Option<Record>,
     /// The process whose token is under the key.
     holder: Option<usize>,
-    is_marked: bool,
+    has_canary: bool,
     /// The command statistics count a deletion of scripts.
     has_deleted_scripts: bool,
     losses: u8,
@@ -49,7 +49,7 @@ struct Record {
     number: u8,
     /// The loss is older than any lock.
     is_dated: bool,
-    is_open: bool,
+    is_voting: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,7 +59,7 @@ struct Process {
     /// The number of the record that it has read.
     number: u8,
     /// The mark was missing.
-    is_unmarked: bool,
+    lacks_canary: bool,
     /// The statistics counted a deletion of scripts when the process read the state.
     has_seen_deletion: bool,
     holds: bool,
@@ -98,12 +98,12 @@ pub enum Handshake {
     /// Loads the mark.
     Load,
     /// Opens the server.
-    Open,
+    EndQuarantine,
     /// Sets the key.
     Vote,
 }
 
-impl Protocol for Marks {
+impl Protocol for Canary {
     type State = State;
     type Step = Step;
 
@@ -115,7 +115,7 @@ impl Protocol for Marks {
         if state.losses < LOSSES {
             steps.push(Step::Lose);
         }
-        if state.is_marked {
+        if state.has_canary {
             steps.push(Step::DeleteScripts);
         }
         for (process, mine) in state.processes.iter().enumerate() {
@@ -139,7 +139,7 @@ impl Protocol for Marks {
                 state.losses += 1;
             }
             Step::DeleteScripts => {
-                state.is_marked = false;
+                state.has_canary = false;
                 state.has_deleted_scripts = true;
             }
             Step::Restart { process } => state.processes[process] = Process::default(),
@@ -185,22 +185,22 @@ impl Protocol for Marks {
             Step::DeleteScripts => "the scripts of the server are deleted".to_owned(),
             Step::Restart { process } => format!("{} begins again", name(process)),
             Step::Take { process, step } => {
-                let is_unmarked = !before.is_marked;
+                let lacks_canary = !before.has_canary;
                 let is_dated = after.record.is_some_and(|record| record.is_dated);
                 let what = match step {
                     Handshake::State if before.record.is_none() => {
                         "reads the state, and the server has a new record"
                     }
                     Handshake::State => "reads the state",
-                    Handshake::Probe if is_unmarked => "finds no mark",
-                    Handshake::Probe => "finds the mark",
+                    Handshake::Probe if lacks_canary => "finds no canary script",
+                    Handshake::Probe => "finds the canary script",
                     Handshake::Date if is_dated => "dates the loss before all locks",
                     Handshake::Date => "can't date the loss",
-                    Handshake::Load => "loads the mark",
-                    Handshake::Open if before.record == after.record => {
+                    Handshake::Load => "loads the canary script",
+                    Handshake::EndQuarantine if before.record == after.record => {
                         "reads that the server votes"
                     }
-                    Handshake::Open => "opens the server",
+                    Handshake::EndQuarantine => "opens the server",
                     Handshake::Vote => "sets the key and HOLDS the lock",
                 };
                 format!("{} {what}", name(process))
@@ -209,20 +209,20 @@ impl Protocol for Marks {
     }
 }
 
-impl fmt::Display for Marks {
+impl fmt::Display for Canary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "of 1, losses {LOSSES}")
     }
 }
 
-impl Marks {
+impl Canary {
     /// The steps of a process.
     const fn order(&self) -> [Handshake; 6] {
-        use Handshake::{Date, Load, Open, Probe, State, Vote};
+        use Handshake::{Date, EndQuarantine, Load, Probe, State, Vote};
         match self.mutant {
-            Some(Mutant::ProbeFirst) => [Probe, State, Load, Date, Open, Vote],
-            Some(Mutant::MarkedLate) => [State, Probe, Date, Open, Vote, Load],
-            _ => [State, Probe, Load, Date, Open, Vote],
+            Some(Mutant::ProbeFirst) => [Probe, State, Load, Date, EndQuarantine, Vote],
+            Some(Mutant::CanaryLoadedLate) => [State, Probe, Date, EndQuarantine, Vote, Load],
+            _ => [State, Probe, Load, Date, EndQuarantine, Vote],
         }
     }
 
@@ -230,9 +230,11 @@ impl Marks {
     fn may_take(state: &State, mine: &Process, step: Handshake) -> bool {
         let record = state.record.filter(|record| record.number == mine.number);
         match step {
-            Handshake::Open => record.is_some_and(|record| record.is_dated || record.is_open),
+            Handshake::EndQuarantine => {
+                record.is_some_and(|record| record.is_dated || record.is_voting)
+            }
             Handshake::Vote => {
-                record.is_some_and(|record| record.is_open) && state.holder.is_none()
+                record.is_some_and(|record| record.is_voting) && state.holder.is_none()
             }
             Handshake::State | Handshake::Probe | Handshake::Date | Handshake::Load => true,
         }
@@ -245,25 +247,25 @@ impl Marks {
             Handshake::State => {
                 let record = state.record.get_or_insert_with(|| {
                     state.last += 1;
-                    Record { number: state.last, is_dated: false, is_open: false }
+                    Record { number: state.last, is_dated: false, is_voting: false }
                 });
                 mine.number = record.number;
                 mine.has_seen_deletion = state.has_deleted_scripts;
             }
-            Handshake::Probe => mine.is_unmarked = !state.is_marked,
+            Handshake::Probe => mine.lacks_canary = !state.has_canary,
             Handshake::Date => {
                 let has_deleted_scripts = match self.mutant {
                     Some(Mutant::StatisticsFirst) => mine.has_seen_deletion,
                     _ => state.has_deleted_scripts,
                 };
                 if let Some(record) = record {
-                    record.is_dated |= mine.is_unmarked && !has_deleted_scripts;
+                    record.is_dated |= mine.lacks_canary && !has_deleted_scripts;
                 }
             }
-            Handshake::Load => state.is_marked = true,
-            Handshake::Open => {
+            Handshake::Load => state.has_canary = true,
+            Handshake::EndQuarantine => {
                 if let Some(record) = record {
-                    record.is_open = true;
+                    record.is_voting = true;
                 }
             }
             Handshake::Vote => {

@@ -56,7 +56,7 @@ async fn abandon(route: MethodRouter) {
     let response = Router::new()
         .route("/orders/{id}", route)
         .oneshot(Request::post("/orders/7").body(body).unwrap());
-    let _left_or_answered =
+    let _disconnected_or_answered =
         timeout(SECOND, async { response.await.unwrap().into_body().collect().await }).await;
 }
 
@@ -66,7 +66,7 @@ async fn a_stopped_handler_is_logged_and_counted_once_for_all_layers() {
     let log = Log::listen(Level::WARN);
     let snapshotter = install_recorder();
     let hangs = || post(pending::<()>);
-    let ignores_cut = post(async |body: Body| {
+    let ignores_truncation = post(async |body: Body| {
         body.collect().await.unwrap_err();
         pending::<()>().await;
     });
@@ -75,7 +75,7 @@ async fn a_stopped_handler_is_logged_and_counted_once_for_all_layers() {
     let detached = lock().on_disconnect(Disconnect::Detach);
     let cases = [
         (hangs().layer((lock(), lock())), "abandoned", "outlived its client"),
-        (ignores_cut.layer((lock(), lock())), "cut_body", "its request body has failed"),
+        (ignores_truncation.layer((lock(), lock())), "cut_body", "its request body has failed"),
         (
             streams.layer((lock().hold(Hold::Body), lock().hold(Hold::Body))),
             "stream",

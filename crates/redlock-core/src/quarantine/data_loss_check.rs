@@ -31,8 +31,8 @@ impl CounterReads {
     }
 
     /// Remembers whether the last acquisitions have raised a counter.
-    pub(crate) fn observe(&mut self, witness: &Witness) {
-        if let Some(raised) = &witness.raised {
+    pub(crate) fn observe(&mut self, data_loss_check: &DataLossCheck) {
+        if let Some(raised) = &data_loss_check.raised {
             self.has_raised = raised.as_ref().is_ok_and(|raised| *raised > 0);
         }
     }
@@ -40,7 +40,7 @@ impl CounterReads {
 
 /// The report of a server after the votes of a batch.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Witness {
+pub(crate) struct DataLossCheck {
     /// The number of counters that were raised, or the error.
     pub(crate) raised: Option<Result<usize, Arc<str>>>,
     /// The reason why the server may have lost data since its incarnation began. It is `None` if
@@ -50,7 +50,7 @@ pub(crate) struct Witness {
     pub(crate) clock_skew: Option<i64>,
 }
 
-impl Witness {
+impl DataLossCheck {
     /// Applies this report to the replies of its batch. Each vote that does not count is replaced
     /// by an error. Each granted vote is marked with whether it has raised its fencing counter.
     pub(crate) fn apply(
@@ -125,11 +125,11 @@ mod tests {
 
     #[test]
     fn only_a_server_that_granted_the_lock_raised_its_counter_for_it() {
-        let witness = Witness { raised: Some(Ok(1)), ..Witness::default() };
+        let data_loss_check = DataLossCheck { raised: Some(Ok(1)), ..DataLossCheck::default() };
         let counter_after = |answer: ServerAnswer| {
             let mut replies = [Reply::Vote(answer.into())];
             let acquire = Op::Acquire { ttl: Duration::from_secs(1), proposal: 7 };
-            witness.apply([acquire].into_iter(), &Incarnation::default(), &mut replies);
+            data_loss_check.apply([acquire].into_iter(), &Incarnation::default(), &mut replies);
             let [Reply::Vote(vote)] = replies else { panic!("{replies:?}") };
             vote.counter
         };
@@ -140,11 +140,12 @@ mod tests {
 
     #[test]
     fn a_loss_of_data_voids_the_votes_of_a_batch_but_not_its_releases() {
-        let witness = Witness { lost: Some("flushed".into()), ..Witness::default() };
+        let data_loss_check =
+            DataLossCheck { lost: Some("flushed".into()), ..DataLossCheck::default() };
         let granted = || Reply::Vote(ServerAnswer::Granted.into());
         let mut replies = [granted(), granted()];
         let ops = [Op::Release, Op::Extend { ttl: Duration::from_secs(1) }];
-        witness.apply(ops.into_iter(), &Incarnation::default(), &mut replies);
+        data_loss_check.apply(ops.into_iter(), &Incarnation::default(), &mut replies);
         assert_eq!(replies, [granted(), Reply::Lost("flushed".into())]);
     }
 }

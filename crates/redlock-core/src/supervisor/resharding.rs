@@ -11,8 +11,8 @@ use crate::protocol::op::Op;
 use crate::protocol::stage::Stage;
 use crate::protocol::votes::{ServerAnswer, Vote};
 use crate::quarantine::state::{Incarnation, State};
-use crate::recovery::read_states::{answered, read_states_and_answers};
 use crate::report::ServerReport;
+use crate::supervisor::read_states::{answered, read_states_and_answers};
 
 /// How long `refuse_previous` pauses after it has changed one server, before it changes the next.
 /// The change gives the server a new incarnation id, and a process can't use the server's votes
@@ -82,12 +82,12 @@ struct Largest {
 async fn largest_values(groups: &[Arc<Group>]) -> Result<Largest, LockError> {
     let mut largest = Largest { all_accept_next: true, ..Largest::default() };
     for group in groups {
-        for open in read_incarnations(group).await? {
-            largest.value = largest.value.max(open.highest_counter);
-            largest.floor = largest.floor.max(open.floor);
-            largest.longest = largest.longest.max(open.longest_lifetime_ms);
-            largest.accepts_previous |= matches!(open.stage, Stage::Previous(_));
-            largest.all_accept_next &= open.stage == Stage::Next;
+        for voting in read_incarnations(group).await? {
+            largest.value = largest.value.max(voting.highest_counter);
+            largest.floor = largest.floor.max(voting.floor);
+            largest.longest = largest.longest.max(voting.longest_lifetime_ms);
+            largest.accepts_previous |= matches!(voting.stage, Stage::Previous(_));
+            largest.all_accept_next &= voting.stage == Stage::Next;
         }
     }
     Ok(largest)
@@ -102,8 +102,8 @@ async fn read_incarnations(group: &Group) -> Result<Vec<Incarnation>, LockError>
     let mut incarnations = Vec::new();
     let mut servers = Vec::new();
     for (node, (report, answer)) in group.nodes().iter().zip(readings) {
-        if let Some(State::Voting(open)) = report.map(|report| report.state) {
-            incarnations.push(open);
+        if let Some(State::Voting(voting)) = report.map(|report| report.state) {
+            incarnations.push(voting);
             servers.push(ServerReport::new(node.address(), ServerAnswer::Granted));
         } else {
             servers.push(failed_server(node.address(), answer));
@@ -119,7 +119,7 @@ async fn read_incarnations(group: &Group) -> Result<Vec<Incarnation>, LockError>
 /// reports that stage.
 async fn apply(group: &Group, server: usize, op: Op) -> Result<(), LockError> {
     let answer = answered(std::iter::once(group.post_about_state(server, op))).await.pop();
-    let stage = incarnation(group, server).map(|open| open.stage);
+    let stage = incarnation(group, server).map(|voting| voting.stage);
     let is_applied = match op {
         Op::RefusePrevious => matches!(stage, Some(Stage::Both | Stage::Next)),
         _ => stage == Some(Stage::Next),
@@ -136,7 +136,7 @@ async fn apply(group: &Group, server: usize, op: Op) -> Result<(), LockError> {
 
 fn incarnation(group: &Group, server: usize) -> Option<Incarnation> {
     match group.states().of(server)?.state {
-        State::Voting(open) => Some(open),
+        State::Voting(voting) => Some(voting),
         _ => None,
     }
 }

@@ -7,7 +7,7 @@ use crate::clock::Moment;
 use crate::config::LEAVING_TIME;
 
 /// The oldest proof that counts. The quarantine of a promoted replica is longer by this time.
-pub(super) const MAX_PROOF_AGE: Duration = LEAVING_TIME;
+pub(super) const MAX_CONFIRMATION_AGE: Duration = LEAVING_TIME;
 
 /// `INFO` subtracts whole seconds from each other, so a replica may be silent for up to this much
 /// longer than its lag says.
@@ -19,7 +19,7 @@ const MIN_ABSENCE_OF_REMOVED: Duration = Duration::from_secs(600);
 
 /// The proofs that no replica has taken over from one primary.
 #[derive(Debug)]
-pub(super) struct Proofs {
+pub(super) struct Confirmations {
     /// Whether the server shows a sign of replication, or misses a replica.
     can_fail_over: bool,
     /// The replication id that the server had when it last showed no sign of replication.
@@ -40,7 +40,7 @@ pub(super) struct Proofs {
     heard_at: Moment,
 }
 
-impl Default for Proofs {
+impl Default for Confirmations {
     fn default() -> Self {
         Self {
             can_fail_over: false,
@@ -55,7 +55,7 @@ impl Default for Proofs {
     }
 }
 
-impl Proofs {
+impl Confirmations {
     pub(super) const fn can_fail_over(&self) -> bool {
         self.can_fail_over
     }
@@ -71,12 +71,12 @@ impl Proofs {
 
     /// Whether a replica was missing or late at the last read, so that only probes are proofs.
     pub(super) fn misses_a_replica(&self) -> bool {
-        self.silence.is_none_or(|silence| silence >= MAX_PROOF_AGE)
+        self.silence.is_none_or(|silence| silence >= MAX_CONFIRMATION_AGE)
     }
 
     /// Whether a vote counts that the server has given at `now` or earlier.
     pub(super) fn hold_at(&self, now: Moment) -> bool {
-        !self.can_fail_over || now.since(self.probed_at.max(self.heard_at)) < MAX_PROOF_AGE
+        !self.can_fail_over || now.since(self.probed_at.max(self.heard_at)) < MAX_CONFIRMATION_AGE
     }
 
     /// Whether the votes count that the server has given before it wrote this `INFO replication`.
@@ -85,7 +85,7 @@ impl Proofs {
     /// nothing for a server without a known replica.
     pub(super) fn hold_with(&self, info: &ServerInfo) -> bool {
         let silence = self.silence_of(&info.lags_of_replicas());
-        self.knows_a_replica() && silence.is_some_and(|silence| silence <= MAX_PROOF_AGE)
+        self.knows_a_replica() && silence.is_some_and(|silence| silence <= MAX_CONFIRMATION_AGE)
     }
 
     /// Records that a probe which began at this time has reached the server.
@@ -152,9 +152,9 @@ impl Proofs {
 /// Whether a process that connects now would depend on its probes. `info` needs the sections
 /// `replication` and `commandstats`.
 pub(crate) fn misses_a_replica(info: &ServerInfo) -> bool {
-    let mut proofs = Proofs::default();
-    proofs.update(info, Moment::default());
-    proofs.misses_a_replica()
+    let mut confirmations = Confirmations::default();
+    confirmations.update(info, Moment::default());
+    confirmations.misses_a_replica()
 }
 
 #[cfg(test)]
@@ -175,33 +175,41 @@ mod tests {
         Moment::from_origin(Duration::from_secs(1_000 + seconds))
     }
 
-    fn after(lines: &[&str]) -> Proofs {
-        let mut proofs = Proofs::default();
-        proofs.update(&info(lines), at(0));
-        proofs
+    fn after(lines: &[&str]) -> Confirmations {
+        let mut confirmations = Confirmations::default();
+        confirmations.update(&info(lines), at(0));
+        confirmations
     }
 
     #[test]
     fn a_probe_is_a_proof_for_3_seconds_from_its_start() {
-        let mut proofs = after(&[FIRST]);
+        let mut confirmations = after(&[FIRST]);
 
-        proofs.probed(at(10));
-        proofs.probed(at(5));
+        confirmations.probed(at(10));
+        confirmations.probed(at(5));
 
-        assert!(proofs.hold_at(at(12)));
-        assert!(!proofs.hold_at(at(13)));
+        assert!(confirmations.hold_at(at(12)));
+        assert!(!confirmations.hold_at(at(13)));
     }
 
     #[test]
     fn the_lag_of_the_slowest_replica_is_rounded_up() {
-        for (lag, ends, proves_its_batch) in
+        for (lag, ends, confirms_its_batch) in
             [(0, 2, true), (1, 1, true), (2, 0, true), (3, 0, false)]
         {
             let slowest = SECOND.replace("lag=0", &format!("lag={lag}"));
-            let proofs = after(&[FIRST, &slowest]);
+            let confirmations = after(&[FIRST, &slowest]);
 
-            assert_eq!((0..9).find(|second| !proofs.hold_at(at(*second))), Some(ends), "{lag}");
-            assert_eq!(proofs.hold_with(&info(&[FIRST, &slowest])), proves_its_batch, "{lag}");
+            assert_eq!(
+                (0..9).find(|second| !confirmations.hold_at(at(*second))),
+                Some(ends),
+                "{lag}"
+            );
+            assert_eq!(
+                confirmations.hold_with(&info(&[FIRST, &slowest])),
+                confirms_its_batch,
+                "{lag}"
+            );
         }
     }
 
@@ -218,32 +226,32 @@ mod tests {
             // The backlog is freed after an hour.
             (&[], true),
         ] {
-            let mut proofs = after(&[FIRST, SECOND]);
-            proofs.update(&info(lines), at(9));
+            let mut confirmations = after(&[FIRST, SECOND]);
+            confirmations.update(&info(lines), at(9));
 
-            assert_eq!(proofs.hold_at(at(9)), !is_missing, "{lines:?}");
-            assert_eq!(proofs.hold_with(&info(lines)), !is_missing, "{lines:?}");
-            assert_eq!(proofs.misses_a_replica(), is_missing, "{lines:?}");
+            assert_eq!(confirmations.hold_at(at(9)), !is_missing, "{lines:?}");
+            assert_eq!(confirmations.hold_with(&info(lines)), !is_missing, "{lines:?}");
+            assert_eq!(confirmations.misses_a_replica(), is_missing, "{lines:?}");
         }
     }
 
     #[test]
     fn a_replica_counts_as_removed_only_if_a_probe_arrives_after_10_minutes() {
         let gone = info(&[BACKLOG, ONE_PSYNC]);
-        let mut proofs = after(&[FIRST]);
-        proofs.update(&info(&[BACKLOG]), at(1));
+        let mut confirmations = after(&[FIRST]);
+        confirmations.update(&info(&[BACKLOG]), at(1));
 
-        proofs.probed(at(600));
-        proofs.update(&info(&[BACKLOG]), at(9_000));
-        assert!(proofs.misses_a_replica());
+        confirmations.probed(at(600));
+        confirmations.update(&info(&[BACKLOG]), at(9_000));
+        assert!(confirmations.misses_a_replica());
 
-        proofs.probed(at(9_001));
-        proofs.update(&info(&[BACKLOG]), at(9_001));
-        proofs.update(&gone, at(9_100));
-        assert!(proofs.hold_at(at(9_100)));
+        confirmations.probed(at(9_001));
+        confirmations.update(&info(&[BACKLOG]), at(9_001));
+        confirmations.update(&gone, at(9_100));
+        assert!(confirmations.hold_at(at(9_100)));
 
-        proofs.update(&info(&[BACKLOG, "cmdstat_psync:calls=2,usec=9"]), at(9_200));
-        assert!(proofs.misses_a_replica());
+        confirmations.update(&info(&[BACKLOG, "cmdstat_psync:calls=2,usec=9"]), at(9_200));
+        assert!(confirmations.misses_a_replica());
     }
 
     #[test]
@@ -263,16 +271,16 @@ mod tests {
 
     #[test]
     fn a_server_needs_no_proof_while_it_shows_no_replication() {
-        let mut proofs = after(&["master_replid:a"]);
-        assert!(proofs.hold_at(at(99)));
-        assert!(!proofs.is_news("a"));
-        assert!(proofs.is_news("b"));
+        let mut confirmations = after(&["master_replid:a"]);
+        assert!(confirmations.hold_at(at(99)));
+        assert!(!confirmations.is_news("a"));
+        assert!(confirmations.is_news("b"));
 
-        proofs.suspect_a_replica();
-        assert!(!proofs.hold_at(at(99)));
-        assert!(!proofs.hold_with(&info(&[BACKLOG])));
+        confirmations.suspect_a_replica();
+        assert!(!confirmations.hold_at(at(99)));
+        assert!(!confirmations.hold_with(&info(&[BACKLOG])));
 
-        proofs.update(&info(&["master_replid:c"]), at(99));
-        assert!(proofs.hold_at(at(999)));
+        confirmations.update(&info(&["master_replid:c"]), at(99));
+        assert!(confirmations.hold_at(at(999)));
     }
 }

@@ -11,7 +11,7 @@
 //! The standby connects as soon as this process holds its first lock with renewal, and stays
 //! connected. Connecting only when a renewal is overdue could fail, because by then the server may
 //! accept no more clients, or the process may have no file descriptor left. The standby
-//! [connects later](crate::node::lane::standby_delay) only to a server that is slow to accept
+//! [connects later](crate::node::lane::watchdog_delay) only to a server that is slow to accept
 //! connections.
 
 use std::mem::DropGuard;
@@ -43,7 +43,7 @@ const PAUSE_WITHOUT_RUNTIME: Duration = Duration::from_secs(1);
 
 /// Where the standby runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StandbyMode {
+pub(crate) enum WatchdogMode {
     /// The standby does not run, because the locks are in the memory of the application.
     Nowhere,
     OwnThread,
@@ -54,8 +54,8 @@ pub(crate) enum StandbyMode {
 }
 
 #[derive(Debug)]
-pub(crate) struct Standby {
-    mode: StandbyMode,
+pub(crate) struct Watchdog {
+    mode: WatchdogMode,
     is_started: AtomicBool,
     is_closed: AtomicBool,
     /// Notified when the standby has to wake up sooner.
@@ -67,9 +67,9 @@ pub(crate) struct Standby {
     is_needed: AtomicBool,
 }
 
-impl Standby {
+impl Watchdog {
     pub(crate) fn new(
-        mode: StandbyMode,
+        mode: WatchdogMode,
         round_limit: Arc<RoundLimit>,
         nodes: Vec<Weak<dyn Node>>,
     ) -> Self {
@@ -104,14 +104,14 @@ impl Standby {
 }
 
 /// Starts the standby, unless it is running already.
-pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
-    let Standby { mode, is_started, .. } = &renewer.standby;
+pub(crate) fn start_watchdog(renewer: &Arc<Renewer>) {
+    let Watchdog { mode, is_started, .. } = &renewer.watchdog;
     if is_started.load(Ordering::Relaxed) || is_started.swap(true, Ordering::Relaxed) {
         return;
     }
     match mode {
-        StandbyMode::Nowhere => {}
-        StandbyMode::OwnThread => {
+        WatchdogMode::Nowhere => {}
+        WatchdogMode::OwnThread => {
             // A forked child would lack this thread, so forks have to be detected from now on.
             renewer.tasks.watch_forks();
             let thread = thread::Builder::new().name("redlock-standby".into());
@@ -122,7 +122,7 @@ pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
             }
         }
         #[cfg(feature = "test-util")]
-        StandbyMode::CallersRuntime => run_on_callers_runtime(renewer),
+        WatchdogMode::CallersRuntime => run_on_callers_runtime(renewer),
     }
 }
 
@@ -138,11 +138,11 @@ fn log_failure(error: &io::Error) {
 /// standby again.
 fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
     let renewer = DropGuard::new(Arc::clone(renewer), |renewer| {
-        renewer.standby.is_started.store(false, Ordering::Relaxed);
+        renewer.watchdog.is_started.store(false, Ordering::Relaxed);
     });
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn(async move {
-            restarted("the standby", || stand_by(&renewer)).await;
+            restarted("the standby", || run_watchdog(&renewer)).await;
         });
     }
 }
@@ -151,7 +151,7 @@ fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
 fn run(renewer: &Arc<Renewer>) {
     reporter::detach_this_thread();
     let mut is_logged = false;
-    while !renewer.standby.is_closed.load(Ordering::Acquire) {
+    while !renewer.watchdog.is_closed.load(Ordering::Acquire) {
         let runtime = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {
@@ -162,7 +162,7 @@ fn run(renewer: &Arc<Renewer>) {
                 continue;
             }
         };
-        let ended = runtime.block_on(caught("the standby", stand_by(renewer)));
+        let ended = runtime.block_on(caught("the standby", run_watchdog(renewer)));
         // Don't wait for blocking tasks: one may be reading a file on a network file system that
         // hangs.
         runtime.shutdown_background();
@@ -172,27 +172,27 @@ fn run(renewer: &Arc<Renewer>) {
     }
 }
 
-async fn stand_by(renewer: &Arc<Renewer>) {
-    let standby = &renewer.standby;
+async fn run_watchdog(renewer: &Arc<Renewer>) {
+    let watchdog = &renewer.watchdog;
     let mut renewals = FuturesUnordered::new();
     let mut kept_keys = FuturesUnordered::new();
     let mut is_connected = false;
-    let end_long_waits = standby.round_limit.enforce();
+    let end_long_waits = watchdog.round_limit.enforce();
     tokio::pin!(end_long_waits);
-    while !standby.is_closed.load(Ordering::Acquire) {
-        if standby.is_needed.load(Ordering::Acquire) && !replace(&mut is_connected, true) {
-            standby
+    while !watchdog.is_closed.load(Ordering::Acquire) {
+        if watchdog.is_needed.load(Ordering::Acquire) && !replace(&mut is_connected, true) {
+            watchdog
                 .nodes
                 .iter()
                 .filter_map(Weak::upgrade)
-                .for_each(|node| node.connect_standby(Arc::<Renewer>::downgrade(renewer)));
+                .for_each(|node| node.connect_watchdog(Arc::<Renewer>::downgrade(renewer)));
         }
         let to_renew = renewer.kept_keys.take_to_renew().into_iter();
         kept_keys.extend(to_renew.map(|key| caught("a renewal", key.renew())));
         for lock in renewer.overdue() {
             // Announce an expired lease here, because the renewer's task is blocked or has ended.
             if !lock.notice_end()
-                && let Some(renewal) = lock.renew_on_standby()
+                && let Some(renewal) = lock.renew_on_watchdog()
             {
                 renewals.push(caught("a renewal", renewal));
             }
@@ -200,11 +200,11 @@ async fn stand_by(renewer: &Arc<Renewer>) {
         }
         // Read all answers, because each turn of this loop may add many renewals.
         while renewals.next().now_or_never().flatten().is_some() {}
-        let wakes_at = renewer.plan_standby();
+        let wakes_at = renewer.plan_watchdog();
         yield_if_behind(&*renewer.clock, wakes_at).await;
         tokio::select! {
             biased;
-            () = standby.sooner.notified() => {}
+            () = watchdog.sooner.notified() => {}
             () = &mut end_long_waits => {}
             Some(_) = kept_keys.next() => {}
             Some(_) = renewals.next() => {}

@@ -16,7 +16,7 @@ const HEAD_START: Duration = Duration::from_secs(5);
 
 /// Whether a server accepts the settings of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
+enum ConfigAcceptance {
     #[default]
     Unknown,
     Accepted,
@@ -27,7 +27,7 @@ enum Standing {
     },
 }
 
-impl Standing {
+impl ConfigAcceptance {
     fn is_outranked(self) -> bool {
         match self {
             Self::Unknown | Self::Accepted => false,
@@ -39,36 +39,37 @@ impl Standing {
 
 /// Whether each server of a group accepts the settings of this process.
 #[derive(Debug)]
-pub(crate) struct Standings(Mutex<Box<[Standing]>>);
+pub(crate) struct ConfigAcceptances(Mutex<Box<[ConfigAcceptance]>>);
 
-impl Standings {
+impl ConfigAcceptances {
     pub(crate) fn new(servers: usize) -> Self {
-        Self(Mutex::new((0..servers).map(|_| Standing::default()).collect()))
+        Self(Mutex::new((0..servers).map(|_| ConfigAcceptance::default()).collect()))
     }
 
     /// Remembers whether a server refuses this process.
     pub(crate) fn observe(&self, server: usize, state: &State) {
-        let mut standings = self.0.lock();
-        let Some(standing) = standings.get_mut(server) else { return };
-        *standing = match (state, *standing) {
-            (State::Refused(_), _) => Standing::Refused,
+        let mut acceptances = self.0.lock();
+        let Some(acceptance) = acceptances.get_mut(server) else { return };
+        *acceptance = match (state, *acceptance) {
+            (State::Refused(_), _) => ConfigAcceptance::Refused,
             // The server is empty, and this process has not written a server record (number 0).
             (State::Quarantined(Quarantine { number: 0, reason: Reason::New, .. }), before) => {
                 match before {
-                    Standing::Refused => Standing::Empty { since: Instant::now() },
+                    ConfigAcceptance::Refused => ConfigAcceptance::Empty { since: Instant::now() },
                     before => before,
                 }
             }
             // The server no longer refuses this process, but only because it was restored from a
             // snapshot. That snapshot may show a resharding that has ended since. So treat the
             // server like an empty one.
-            (State::Quarantined(Quarantine { number: 0, .. }), Standing::Refused) => {
-                Standing::Empty { since: Instant::now() }
+            (State::Quarantined(Quarantine { number: 0, .. }), ConfigAcceptance::Refused) => {
+                ConfigAcceptance::Empty { since: Instant::now() }
             }
-            (State::Quarantined(Quarantine { number: 0, .. }), empty @ Standing::Empty { .. }) => {
-                empty
-            }
-            (State::Voting(_) | State::Quarantined(_), _) => Standing::Accepted,
+            (
+                State::Quarantined(Quarantine { number: 0, .. }),
+                empty @ ConfigAcceptance::Empty { .. },
+            ) => empty,
+            (State::Voting(_) | State::Quarantined(_), _) => ConfigAcceptance::Accepted,
         };
     }
 
@@ -76,10 +77,10 @@ impl Standings {
     /// the case if this server has refused the process. It is also the case if another server of
     /// the group has refused the process, and no server accepts it.
     pub(crate) fn yields(&self, server: usize) -> bool {
-        let standings = self.0.lock();
-        let is_refused_here = standings.get(server).is_some_and(|own| own.is_outranked());
-        let is_refused_anywhere = standings.iter().any(|standing| standing.is_outranked());
-        let is_accepted_anywhere = standings.contains(&Standing::Accepted);
+        let acceptances = self.0.lock();
+        let is_refused_here = acceptances.get(server).is_some_and(|own| own.is_outranked());
+        let is_refused_anywhere = acceptances.iter().any(|acceptance| acceptance.is_outranked());
+        let is_accepted_anywhere = acceptances.contains(&ConfigAcceptance::Accepted);
         is_refused_here || (is_refused_anywhere && !is_accepted_anywhere)
     }
 }
@@ -99,7 +100,7 @@ mod tests {
             highest_counter: None,
             counter_high_water: 0,
             evicts_record: false,
-            may_have_entries: false,
+            may_have_copies: false,
             floor: 0,
             longest_lifetime_ms: 0,
             time_left_if_fresh: None,
@@ -109,11 +110,11 @@ mod tests {
 
     #[test]
     fn a_process_that_one_server_refuses_opens_those_whose_records_accept_it() {
-        let standings = Standings::new(3);
-        standings.observe(0, &State::Refused(ServerAnswer::Refused("CONFIG".into()).into()));
-        standings.observe(1, &unchanged(Reason::New));
-        assert!(standings.yields(1), "others may be about to use it");
-        standings.observe(1, &unchanged(Reason::Restarted));
-        assert_eq!([0, 1, 2].map(|server| standings.yields(server)), [true, false, false]);
+        let acceptances = ConfigAcceptances::new(3);
+        acceptances.observe(0, &State::Refused(ServerAnswer::Refused("CONFIG".into()).into()));
+        acceptances.observe(1, &unchanged(Reason::New));
+        assert!(acceptances.yields(1), "others may be about to use it");
+        acceptances.observe(1, &unchanged(Reason::Restarted));
+        assert_eq!([0, 1, 2].map(|server| acceptances.yields(server)), [true, false, false]);
     }
 }

@@ -125,8 +125,8 @@ async fn with_finish_within_a_handler_that_hangs_is_stopped_also_while_the_serve
         let app = Router::new().route("/", route);
 
         let began = Instant::now();
-        let stopped = send(app.clone(), Request::post("/")).await;
-        assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        let cancelled = send(app.clone(), Request::post("/")).await;
+        assert_eq!(cancelled.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert!((60..65).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
 
         gate.dropped().await;

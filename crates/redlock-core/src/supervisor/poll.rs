@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use crate::group::Group;
 use crate::quarantine::state::{Report, State};
-use crate::recovery::read_states::read_states;
+use crate::supervisor::read_states::read_states;
 
 /// How often the states are read within the length of the shortest quarantine. Two reads are still
 /// at least a second apart.
