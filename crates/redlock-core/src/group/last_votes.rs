@@ -1,9 +1,14 @@
-//! Limits a request's wait for the last servers of a round, after a majority has voted.
+//! Limits how long a request waits for the last servers of a round, after a majority has voted.
 //!
-//! The deadline of a lane begins only when a command is sent, and a slow server can have a queue of
-//! many seconds. Usually nobody waits for that server, because the others decide. If they don't, it
-//! gets one deadline from that moment, and then counts as timed out. Its command stays in the queue.
-//! To the algorithm this is a lost reply, so a release still goes to that server.
+//! A server's deadline begins only when the command is sent, and the command may first spend many
+//! seconds in the queue of a slow server. Usually nobody waits for that server, because the other
+//! servers decide the round. But suppose that one of three servers grants a lock and another denies
+//! it, so that the slow server has the deciding vote. That server then gets the length of one
+//! deadline, counted from the moment at which a majority had voted. After that, it counts as timed
+//! out.
+//!
+//! The slow server's command stays in its queue, and may still run. The algorithm treats the
+//! timeout like a lost reply, so the release of the key is sent to that server too.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,17 +23,20 @@ use crate::node::round::Round;
 use crate::protocol::votes::{Majority, ServerAnswer, Tally, Verdict};
 
 impl Group {
-    /// Like [`Round::verdict`], with the limit for the last servers.
+    /// Like [`Round::verdict`], but once a majority has voted, the remaining servers get only one
+    /// more deadline.
     pub(crate) async fn verdict(&self, round: &Arc<Round>) -> Verdict {
         let is_due = |tally: &Tally| tally.verdict().is_some() || tally.has_majority_voted();
         match round.read_when(is_due, Tally::verdict).await {
             Some(verdict) => verdict,
-            // The future is boxed to keep the outer future small, because most votes agree.
+            // This branch is rare, because the servers usually agree. Box its future to keep the
+            // outer future small.
             None => Box::pin(self.await_last_votes(round, round.verdict())).await,
         }
     }
 
-    /// Like [`Round::held`], with the limit for the last servers.
+    /// Like [`Round::held`], but once a majority has voted, the remaining servers get only one more
+    /// deadline.
     pub(crate) async fn held(&self, round: &Arc<Round>) -> Majority {
         let is_due = |tally: &Tally| tally.held().is_some() || tally.has_majority_voted();
         match round.read_when(is_due, Tally::held).await {
@@ -37,8 +45,8 @@ impl Group {
         }
     }
 
-    /// Waits for the `decision` of a round. Each server that has not answered has one deadline from
-    /// now on.
+    /// Waits for the `decision` of a round. Each server that has not answered yet gets its
+    /// `Node::time_to_answer` from now on, and then counts as timed out.
     pub(crate) async fn await_last_votes<T>(
         &self,
         round: &Round,
@@ -62,11 +70,14 @@ impl Group {
     }
 }
 
-/// Waits until `deadline` has passed, and a lane has had the time to read a reply that has arrived.
+/// Sleeps for `deadline`, and then a little longer, so that the connection's task can still read a
+/// reply that has already arrived.
 async fn pass(deadline: Duration) {
     let due = Instant::now() + deadline;
     sleep_until(due).await;
-    // A late timer shows that this process was busy or suspended, so the lane is late too.
+    // If the timer fired late, this process was busy or suspended, and the connection's task is
+    // behind too. Give that task as much extra time as the timer was late, up to one more
+    // `deadline`.
     let late_by = due.elapsed().min(deadline);
     sleep(late_by.max(LATE_REPLY_WAIT)).await;
 }

@@ -1,17 +1,17 @@
-//! The opener: one task for each group, which ends the quarantines of its servers. The opener does
-//! that even while nobody requests a lock.
+//! The *supervisor*: one task for each group, which ends the quarantines of the group's servers. It
+//! does so even while nobody requests a lock.
 //!
 //! A server in [`Quarantine`] may have forgotten locks and fencing counters. It can safely vote
-//! again when:
+//! again when all of these conditions hold:
 //!
-//! 1. The locks that it may have forgotten have expired. If all servers of the group are *fresh*,
-//!    which means that they have granted no lock since they started, the wait for those locks
-//!    counts from the start of the server that started last.
-//! 2. Its counters can be set above all earlier fencing tokens. The opener reads them from the
-//!    group only after the wait, because until then an attempt may still complete a larger token.
-//!    [`quarantine_end()`] chooses the value.
-//! 3. No report suggests that processes with another configuration hold the same keys on other
-//!    servers.
+//! 1. The locks that it may have forgotten have expired. The quarantine is then *due*. If all
+//!    servers of the group are *fresh*, which means that they have granted no lock since they
+//!    started, the wait for those locks counts from the start of the server that started last.
+//! 2. Its counters can be set above all earlier fencing tokens. The supervisor reads the counters
+//!    of the group only after the quarantine is due, because until then an attempt that is in
+//!    flight may still obtain a larger fencing token. [`quarantine_end()`] chooses the new value.
+//! 3. No server's report suggests that processes with another configuration hold the same keys on
+//!    other servers.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -34,14 +34,16 @@ use crate::supervisor::overdue::OverdueLog;
 use crate::supervisor::poll::poll_states;
 use crate::supervisor::read_states::{answered, read_states};
 
-/// The time between two tries to end a quarantine. The pause doubles up to `MAX_PAUSE` while no
+/// The initial time between two tries to end a quarantine. It doubles up to `MAX_PAUSE` while no
 /// server changes its state.
 const PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Ends the quarantines of a group, until the group is dropped or `closing` is set. Calls
-/// `on_voting` when a server votes again, or has a new incarnation. `others` are the other groups of
-/// this process.
+/// Runs the supervisor of `group`: polls the states of its servers and ends their quarantines,
+/// until the group is dropped or `closing` is set. `others` are the other groups of this process.
+///
+/// Calls `on_voting` when a server votes again, or votes under a new incarnation id. In both cases
+/// the server may have lost keys.
 pub(crate) async fn end_quarantines(
     group: Weak<Group>,
     others: Vec<Weak<Group>>,
@@ -92,10 +94,10 @@ async fn follow_states(
     }
 }
 
-/// Returns when the opener should check again if no server changes its state. The result is the
-/// time at which the next quarantine is due, or `later` if that is sooner. The opener checks by
-/// `later` in any case, because a change in another group can end a quarantine early. Returns
-/// `None` if no server is in quarantine or has a wrong clock.
+/// Returns when the supervisor should check again if no server changes its state. The result is the
+/// time at which the next quarantine is due, or `later` if that is sooner. The supervisor checks by
+/// `later` in any case, because a change in another group can let a quarantine end early. Returns
+/// `None` if there is nothing to do, because no server is in quarantine and none has a wrong clock.
 fn next_check(reports: &[Option<Report>], may_end_early: bool, later: Instant) -> Option<Instant> {
     let now = Instant::now();
     let due = due_at(reports, may_end_early).into_iter().flatten().filter(|due| *due > now).min();
@@ -112,8 +114,8 @@ async fn end_due_quarantines(group: &Group, others: &[Weak<Group>]) {
     if is_refused(others) {
         return;
     }
-    // Skip quarantines with the number 0. They are not stored on the server, because this process
-    // lets other processes configure that server first.
+    // Skip quarantines with the number 0. Such a quarantine is not stored on the server, because
+    // this process is letting other processes store their configuration there first.
     let due: Vec<_> = due_now(&reports, are_settled(others))
         .into_iter()
         .map(|number| number.filter(|&number| number != 0))
@@ -123,8 +125,9 @@ async fn end_due_quarantines(group: &Group, others: &[Weak<Group>]) {
     }
 }
 
-/// Whether a majority of another group refuses this process. Processes with another configuration
-/// may then lock the same keys in that group.
+/// True if, in any of the `others`, a majority of the servers rejects the configuration of this
+/// process. Processes with another configuration may then be locking this group's keys in that
+/// other group, so this process must not end a quarantine.
 fn is_refused(others: &[Weak<Group>]) -> bool {
     has_majority(others, is_misconfigured).any(|is_refused| is_refused)
 }
@@ -137,9 +140,12 @@ fn still_reshards(report: &Report) -> bool {
     matches!(&report.state, State::Refused(Vote { cause: Some(CauseKind::Resharding), .. }))
 }
 
-/// Whether every other group has a majority of settled servers. A server is settled if it votes, or
-/// if it has run for a whole quarantine without granting a lock. In a group without such a
-/// majority, other processes may still hold locks on keys that now belong to this group.
+/// True if every other group has a majority of *settled* servers. A server is settled if it votes,
+/// or if it has run for the length of a quarantine without granting a lock.
+///
+/// In a group without such a majority, processes with another configuration may still hold locks on
+/// keys that now belong to this group. So the quarantines of fresh servers may end early only if
+/// this function returns true.
 fn are_settled(others: &[Weak<Group>]) -> bool {
     has_majority(others, |report| match &report.state {
         State::Voting(_) => true,
@@ -161,10 +167,12 @@ fn has_majority(
     })
 }
 
-/// When the quarantine of each server is due to end. A quarantine normally counts from the first
-/// time that a process reached the server after its loss of data. If `may_end_early` is set and no
-/// server has granted a lock since its start, the quarantine may instead count from the start of
-/// the server that started last.
+/// Returns for each server when its quarantine is due to end, or `None` if it is not in quarantine.
+///
+/// A quarantine normally counts from the first time that a process reached the server after its
+/// loss of data. If `may_end_early` is true and all servers are fresh, the quarantine may instead
+/// count from the start of the server that started last. For example, with a quarantine of 30 s, if
+/// the last server started 20 s before the first process connected, only 10 s are left.
 fn due_at(reports: &[Option<Report>], may_end_early: bool) -> Vec<Option<Instant>> {
     let due_if_fresh = |report: &Option<Report>| {
         report.as_ref()?.observed.latest.checked_add(quarantine_of(report)?.time_left_if_fresh?)
@@ -188,15 +196,15 @@ fn due_now(reports: &[Option<Report>], may_end_early: bool) -> Vec<Option<u64>> 
     reports.iter().zip(due_at(reports, may_end_early)).map(number_if_due).collect()
 }
 
-/// Whether all servers are in a quarantine that is already due, so that the first process to
-/// connect will end it.
+/// True if all servers of the group are in quarantines that are already due. The first process that
+/// connects and is allowed to write will then end them at once.
 pub(crate) fn quarantines_end_at_once(group: &Group) -> bool {
     due_now(&group.reports(), true).iter().all(Option::is_some)
 }
 
-/// Quarantines servers whose clocks disagree with the clocks of a majority, whether or not a lock
-/// is wanted. Keys may have expired on these servers too soon, and their quarantine may end too
-/// soon.
+/// Quarantines servers whose clocks disagree with the clocks of a majority, even while no lock is
+/// requested. On such a server, keys may have expired too soon, and a running quarantine may end
+/// too soon.
 async fn distrust_wrong_clocks(group: &Group) {
     let reports = read_states(group).await;
     let agree = reports
@@ -244,9 +252,9 @@ async fn try_to_end_quarantines(group: &Group, due: &[Option<u64>], others: &[We
         return;
     }
 
-    // A server that was restored from a snapshot can't tell whether a resharding has ended. So
-    // unless a majority has kept its data, wait while any server says that the resharding still
-    // runs.
+    // A server that was restored from a snapshot can't tell whether a resharding has ended since.
+    // So if no majority has kept its data, don't end a quarantine while any server reports that the
+    // resharding is still in progress.
     let has_majority_kept_data = count_kept(&states) >= majority(states.len());
     if !has_majority_kept_data && group.reports().iter().flatten().any(still_reshards) {
         return;
@@ -273,7 +281,7 @@ async fn try_to_end_quarantines(group: &Group, due: &[Option<u64>], others: &[We
     answered(may_end.into_iter().enumerate().filter_map(end_quarantine)).await;
 }
 
-/// Whether processes with another configuration may still hold keys of this group, so that no
+/// True if processes with another configuration may still hold keys of this group, so that no
 /// quarantine may end yet. `reports` and `states` describe the servers as they were just read.
 fn may_conflict_with_other_configuration(
     group: &Group,
@@ -283,9 +291,10 @@ fn may_conflict_with_other_configuration(
     if reports.iter().any(has_locks_of_an_earlier_epoch) {
         return true;
     }
-    // The remaining checks apply only if the servers are new. Processes with another list of
-    // servers may share a server with this group, and may still hold the same keys there. New
-    // servers must not vote until that is ruled out.
+    // The remaining checks apply only if the servers are new: none has kept its data, and no server
+    // in quarantine has a fencing counter. Processes with another list of servers may share a
+    // server with this group, and may still hold the same keys there. New servers must not vote
+    // until that is ruled out.
     let are_new =
         count_kept(states) == 0 && reports.iter().filter_map(quarantine_of).all(Quarantine::is_new);
     if !are_new {
@@ -296,9 +305,9 @@ fn may_conflict_with_other_configuration(
     if states.contains(&ServerState::Waiting) {
         return true;
     }
-    // A server that refuses our configuration is used by processes with another configuration. The
-    // group's last reports are used, so that a server that is down counts too
-    // (`model --mutant M56`).
+    // If a server rejects our configuration, processes with another configuration use it. Check the
+    // group's last known reports and not the new `reports`, so that such a server still counts
+    // while it is down (`model --mutant M56`).
     group.reports().iter().flatten().any(is_misconfigured)
 }
 
@@ -317,8 +326,9 @@ async fn stage_after_quarantine(reports: &[Option<Report>], others: &[Weak<Group
 }
 
 impl QuarantineEndReason {
-    /// Replaces `Fresh` with `Due` if the ordinary quarantine is over. With `Fresh` the script
-    /// would wait for `time_left_if_fresh`, which can end a little later.
+    /// Returns the reason to send for ending `quarantine`. If its normal length has passed, `Fresh`
+    /// is replaced with `Due`. With `Fresh` the script would wait for `time_left_if_fresh`, which
+    /// can run out a little later than `time_left`.
     fn for_quarantine(self, quarantine: &Quarantine) -> Self {
         match self {
             Self::Fresh if quarantine.time_left.is_zero() => Self::Due,
@@ -327,8 +337,8 @@ impl QuarantineEndReason {
     }
 }
 
-/// Whether a majority of every other group accepts the next configuration of a resharding. If so,
-/// no process with the previous configuration can get a lock in those groups.
+/// True if there are other groups, and a majority of each accepts the next configuration of a
+/// resharding. If so, no process with the previous configuration can get a lock in those groups.
 async fn accept_next(others: &[Weak<Group>]) -> bool {
     let accepts_next = |report: &&Report| matches!(&report.state, State::Voting(voting) if voting.stage == Stage::Next);
     for group in others {
@@ -352,7 +362,8 @@ fn reported_stage(report: &Option<Report>) -> Option<ReportedStage> {
     }
 }
 
-/// The incarnation of a server that votes.
+/// If the server votes, returns the id of its incarnation: the current period in which it has lost
+/// no data.
 fn incarnation_of(report: &Option<Report>) -> Option<Arc<str>> {
     match report.as_ref().map(|report| &report.state) {
         Some(State::Voting(incarnation)) => Some(Arc::clone(&incarnation.id)),

@@ -1,19 +1,26 @@
-//! How a server that may have lost its data stops voting, and votes again.
+//! Acts on whole groups of servers: reads their states, ends their quarantines, provisions them,
+//! and finishes a resharding.
 //!
-//! 1. **Loss.** A connection compares the server with the server record ([`quarantine.lua`]), and
-//!    each batch of votes ends with a report whether the data is still there ([`data_loss_check`]). While
-//!    no locks are requested, a periodic read notices a loss ([`poll`]).
-//! 2. **Quarantine.** The server grants no lock until all locks that it may have forgotten have
-//!    expired ([`quarantine::report`]).
-//! 3. **Opening.** One task for each group ends quarantines ([`end_quarantine`]). It decides about the
-//!    counters of the server ([`quarantine_end`]), and which configurations it accepts ([`stage`]). It
-//!    warns of a quarantine that it can't end ([`overdue`]).
+//! A server that may have lost its data stops voting, and later votes again, in three steps:
 //!
-//! Processes with other settings are refused, and do not write their configuration to an empty
-//! server before the other processes can ([`config_acceptance`]).
+//! 1. **The loss is detected.** Each connection compares the server with its server record
+//!    ([`quarantine.lua`]), and each batch of votes ends with commands that show whether the data
+//!    is still there ([`data_loss_check`]). While no locks are requested, a periodic read of the
+//!    server's state notices the loss ([`poll`]).
+//! 2. **The server is in quarantine.** It grants no lock until all locks that it may have forgotten
+//!    have expired ([`quarantine::report`]).
+//! 3. **The quarantine ends.** Each process runs one *supervisor* task for each group, which ends
+//!    quarantines ([`end_quarantine`]). The supervisor chooses the value at which the server's
+//!    fencing counters restart ([`quarantine_end`]), and which configurations the server accepts
+//!    during a resharding ([`stage`]). If the supervisor can't end a quarantine, it logs a warning
+//!    ([`overdue`]).
 //!
-//! Operators can open new servers at once ([`provision`]), and move keys to other groups
-//! ([`resharding`]).
+//! A server rejects processes whose configuration differs from the one that it has stored. If that
+//! server loses its data, a rejected process waits before it stores its own configuration there, so
+//! that the accepted processes can store theirs first ([`config_acceptance`]).
+//!
+//! Operators can let new servers vote without waiting for a quarantine ([`provision`]), and move
+//! keys to other groups ([`resharding`]).
 //!
 //! [`data_loss_check`]: crate::quarantine::data_loss_check
 //! [`quarantine::report`]: crate::quarantine::report

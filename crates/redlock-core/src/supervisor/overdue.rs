@@ -1,5 +1,6 @@
-//! Warns of a quarantine that has run its time and still does not end, as when too few servers of
-//! its group answer. The server's state does not change then, so nothing else would be logged.
+//! Logs a warning if a quarantine continues although its time is up, for example because too few
+//! servers of its group answer. The server's state does not change in that case, so nothing else
+//! would be logged.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,11 +11,12 @@ use crate::group::Group;
 use crate::quarantine::report::Quarantine;
 use crate::tasks::reporter;
 
-/// The time that the opener gets to end a quarantine. It is enough for several tries, and for the
-/// reconnection to a server that has just restarted.
+/// How long the supervisor may take to end a quarantine whose time is up, before the warning is
+/// logged. This is enough for several tries, and for reconnecting to a server that has just
+/// restarted.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The quarantines that have run their time, by the index of the server in its group.
+/// The quarantines whose time is up, by the index of the server in its group.
 #[derive(Default)]
 pub(super) struct OverdueLog(HashMap<usize, Due>);
 
@@ -22,21 +24,23 @@ pub(super) struct OverdueLog(HashMap<usize, Due>);
 struct Due {
     /// The [id](Quarantine::number) of the quarantine.
     number: u64,
-    /// `None` after the warning.
+    /// When to log the warning. `None` once it has been logged.
     warn_at: Option<Instant>,
 }
 
 impl OverdueLog {
-    /// Warns once of each overdue quarantine. `quarantines` has an element for each server.
+    /// Logs one warning for each overdue quarantine. `quarantines` has an element for each server
+    /// of `group`.
     pub(super) fn check(&mut self, group: &Group, quarantines: &[Option<&Quarantine>]) {
         let now = Instant::now();
-        // If servers restart one after another, the first quarantine may end only with the last.
+        // If servers restart one after another, the first server's quarantine may have to wait for
+        // the last one to end. So `GRACE` counts from the end of the group's longest quarantine.
         let longest_left = quarantines.iter().flatten().map(|one| one.time_left).max();
         let warn_at = now.checked_add(GRACE.saturating_add(longest_left.unwrap_or_default()));
 
         for (server, (node, quarantine)) in group.nodes().iter().zip(quarantines).enumerate() {
-            // The server itself has to report that no time is left. One that has stopped answering
-            // before that is logged as unavailable.
+            // A quarantine counts only once the server itself has reported that no time is left. A
+            // server that stopped answering before then is already logged as unavailable.
             let Some(quarantine) = quarantine.filter(|one| one.time_left.is_zero()) else {
                 self.0.remove(&server);
                 continue;

@@ -2,15 +2,15 @@
 //! notice a `FLUSHALL`, because that command closes no connection.
 //!
 //! With these reads, the quarantine begins soon after the loss, and not only with the next lock.
-//! Each read also announces again how long the locks of this process last. A server that has lost
-//! its data thus learns that lifetime before a process with a shorter `max_ttl` can end the
-//! quarantine too early.
+//! Each read also tells the server again how long the locks of this process can last. A server that
+//! has lost its data thus learns how long its quarantine has to be, before a process with a shorter
+//! `max_ttl` can end the quarantine too early.
 //!
-//! Each read may also run a step of the *sweep*, which removes expired entries (copies of locks)
-//! from the server record. A step covers 1,024 of its 65,536 fields, and keeps the server busy for
-//! up to a few milliseconds. So the server allows only two steps per second, from all processes
-//! together. While each step frees 4 KB or more, the server lifts that limit, and a process makes
-//! ten steps per second.
+//! Each read may also run a step of the *sweep*, which removes the expired eviction-proof copies of
+//! locks from the server record. A step covers 1,024 of the 65,536 fields that can hold copies, and
+//! keeps the server busy for up to a few milliseconds. So the server allows only two steps per
+//! second, from all processes together. As long as each step frees 4 KB or more, the server relaxes
+//! that limit, and a process makes ten steps per second.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -23,13 +23,14 @@ use crate::group::Group;
 use crate::quarantine::state::{Report, State};
 use crate::supervisor::read_states::read_states;
 
-/// How often the states are read within the length of the shortest quarantine. Two reads are still
-/// at least a second apart.
+/// How many times the states are read within the length of the shortest quarantine that any process
+/// uses. For example, with a quarantine of 30 s they are read every 3 s. With a quarantine below
+/// 10 s, the reads are still a second apart.
 const READS: u64 = 10;
 
-/// The time between two reads of the states, as long as each read removes many expired entries. It
-/// exceeds `HURRIED_PAUSE` in `quarantine.lua`, so that the next step of the sweep is due at each
-/// read.
+/// The time between two reads of the states, as long as each step of the sweep removes many expired
+/// copies. It is longer than `HURRIED_PAUSE` in `quarantine.lua`, so that the server is ready for
+/// the next step at each read.
 const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the states of a group until the future is dropped.

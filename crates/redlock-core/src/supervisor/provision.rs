@@ -18,9 +18,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// For how long the command that ends a quarantine is repeated if a server does not confirm it.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
 
-/// Ends the first quarantine of all servers of a group at once. If one of the servers was used
-/// before, changes nothing and returns `false`. With `dry`, the function only checks whether the
-/// servers can be provisioned.
+/// Ends the first quarantine of all servers of a group without waiting for it, and returns `true`.
+/// If one of the servers was used before, changes nothing and returns `false`. If `dry` is true,
+/// only checks whether the servers can be provisioned.
 pub(crate) async fn provision(group: &Group, dry: bool) -> Result<bool, LockError> {
     let mut new = Vec::new();
     let mut is_in_use = false;
@@ -66,7 +66,7 @@ pub(crate) async fn provision(group: &Group, dry: bool) -> Result<bool, LockErro
     }
 }
 
-/// Returns the error for a group in which some servers do not answer.
+/// Returns the error for a group in which some servers do not answer, or reject this process.
 async fn unavailable(group: &Group) -> LockError {
     let rule = "servers can be provisioned only while all of them accept this process";
     LockError::incomplete(rule, server_reports(group).await, group.back_within())

@@ -1,4 +1,4 @@
-//! The states of all servers of a group, read at the same time.
+//! Reads the states of all servers of a group concurrently.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use crate::protocol::votes::{ServerAnswer, Vote};
 use crate::quarantine::state::{Report, State};
 use crate::report::ServerReport;
 
-/// Reads the state of all servers. The result is `None` for a server that has sent no report since
-/// this call began.
+/// Reads the states of all servers, and returns a report for each. An element is `None` if that
+/// server has sent no report since this call began.
 pub(crate) async fn read_states(group: &Group) -> Vec<Option<Report>> {
     let readings = read_states_and_answers(group).await;
     readings.into_iter().map(|(report, _)| report).collect()
@@ -28,8 +28,9 @@ pub(crate) async fn read_states_and_answers(group: &Group) -> Vec<(Option<Report
     let is_new = |answer: &ServerAnswer, report: &Report| match answer {
         _ if report.observed.earliest < asked => false,
         ServerAnswer::TimedOut | ServerAnswer::Failed(_) | ServerAnswer::NoAnswer => false,
-        // The answer `Refused` can also mean that there is no connection. So it counts as the
-        // server's own answer only if the server's report shows a refusal too.
+        // The answer `Refused` may come from the server, or from this process if it has no
+        // connection. So it counts as the server's own answer only if the server's report shows a
+        // rejection too.
         ServerAnswer::Refused(_) => matches!(report.state, State::Refused(_)),
         _ => true,
     };
@@ -40,7 +41,7 @@ pub(crate) async fn read_states_and_answers(group: &Group) -> Vec<(Option<Report
     group.reports().into_iter().zip(answers).map(reading).collect()
 }
 
-/// Waits for the answers to commands that were enqueued.
+/// Waits for `rounds`, each of which asks a single server, and returns the answer in each round.
 pub(crate) async fn answered(rounds: impl Iterator<Item = Arc<Round>>) -> Vec<Vote> {
     // Collect the rounds first, so that all commands are enqueued before the first answer is
     // awaited.
@@ -52,7 +53,7 @@ pub(crate) async fn answered(rounds: impl Iterator<Item = Arc<Round>>) -> Vec<Vo
     join_all(rounds.into_iter().map(answer)).await
 }
 
-/// The answers of all servers to a request for their state.
+/// Asks all servers for their states, and returns their answers, to be shown in an error.
 pub(crate) async fn server_reports(group: &Group) -> Vec<ServerReport> {
     let reads =
         (0..group.nodes().len()).map(|server| group.post_about_state(server, Op::ReadState));

@@ -1,4 +1,8 @@
-//! The end of a resharding: the servers refuse the previous configuration, and accept the next one.
+//! Finishes a resharding, which moves keys to other groups.
+//!
+//! First, all servers are made to reject processes with the previous configuration. When the locks
+//! of those processes have expired, the servers are made to accept the next configuration, which
+//! has only the new groups. [`Stage`] describes what a server accepts at each step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +19,12 @@ use crate::report::ServerReport;
 use crate::supervisor::read_states::{answered, read_states_and_answers};
 
 /// How long `refuse_previous` pauses after it has changed one server, before it changes the next.
-/// The change gives the server a new incarnation id, and a process can't use the server's votes
-/// until it has read that id. Processes read the id within this pause, so they lack the votes of
+/// The change gives the server a new [`Incarnation`] id, and a process can't use the server's votes
+/// until it has read the new id. Processes read the id within this pause, so they lack the votes of
 /// only one server at a time.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Ends the resharding on all servers. It can be repeated after an error.
+/// Finishes the resharding on all servers. If it fails, it is safe to call it again.
 pub(crate) async fn finish(groups: &[Arc<Group>]) -> Result<(), LockError> {
     // Check first that all servers vote. If one does not, this read fails before any server is
     // changed.
@@ -51,7 +55,7 @@ pub(crate) async fn finish(groups: &[Arc<Group>]) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Makes all servers refuse the previous configuration, one after the other.
+/// Makes all servers reject the previous configuration, one server after the other.
 async fn refuse_previous(groups: &[Arc<Group>]) -> Result<(), LockError> {
     for group in groups {
         for server in 0..group.nodes().len() {
@@ -72,7 +76,7 @@ struct Largest {
     floor: u64,
     /// The longest announced lifetime of a lock, in milliseconds.
     longest: u64,
-    /// Whether any server accepts the previous configuration.
+    /// True if any server still accepts the previous configuration.
     accepts_previous: bool,
     all_accept_next: bool,
 }
@@ -93,10 +97,11 @@ async fn largest_values(groups: &[Arc<Group>]) -> Result<Largest, LockError> {
     Ok(largest)
 }
 
-/// Reads the incarnations of all servers of a group. Fails unless all of them vote.
+/// Reads the states of all servers of a group, and returns the [`Incarnation`] of each. Fails
+/// unless all servers vote.
 ///
-/// The error has the answers to this read, because a server that has failed only for a moment would
-/// look healthy in a second one.
+/// The error lists the answers to this same read. Asking the servers again for the error could hide
+/// the cause, because a server that has failed only for a moment would look healthy by then.
 async fn read_incarnations(group: &Group) -> Result<Vec<Incarnation>, LockError> {
     let readings = read_states_and_answers(group).await;
     let mut incarnations = Vec::new();
@@ -141,8 +146,9 @@ fn incarnation(group: &Group, server: usize) -> Option<Incarnation> {
     }
 }
 
-/// Reports a server that has stopped the resharding. Its answer alone may show no fault, because a
-/// server can answer and then lose its connection or its data.
+/// Describes a server that keeps the resharding from being finished, for the error. If the server's
+/// `answer` is a success, it is replaced with a failure, because the server has answered and then
+/// lost its connection or its data.
 fn failed_server(address: &str, answer: Vote) -> ServerReport {
     if answer.answer == ServerAnswer::Granted {
         let cause = "its state has changed during this step";

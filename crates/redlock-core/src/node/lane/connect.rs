@@ -1,5 +1,6 @@
-//! How a lane gets a connection: the lane opens a new connection, or its [late](super::late)
-//! connection catches up.
+//! How a lane gets a connection. It either opens a new one, or goes back to its [late
+//! connection](super::late): one that has missed a deadline, but has since received all its overdue
+//! replies.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -25,10 +26,12 @@ pub(super) struct Connected<L> {
 }
 
 impl<C: Connector> Lane<C> {
-    /// How long the server may take to answer a command that has no others ahead of it.
+    /// Returns how long the server may take to answer a command that has no others queued ahead of
+    /// it. If the lane has no connection, this includes the time to connect.
     pub(crate) fn time_to_answer(&self) -> Duration {
         if !self.was_connected.load(Ordering::Relaxed) {
-            // The server may be far away, which only the first connection will show.
+            // The round-trip time is unknown until the first connection, so assume the longest
+            // deadline.
             self.connect_deadline + self.deadline.at(Duration::MAX)
         } else if self.has_connection.load(Ordering::Relaxed) {
             self.deadline.get()
@@ -38,7 +41,8 @@ impl<C: Connector> Lane<C> {
     }
 
     /// Returns whichever can be used first: a new connection, or the `late` connection. If neither
-    /// can be used in time, the waiting commands are refused, and connecting continues.
+    /// can be used in time, the circuit breaker rejects the queued commands, but the connection
+    /// attempt continues. `has_hung` is true if the previous connection missed a deadline.
     pub(super) async fn connect(
         &self,
         has_hung: bool,
@@ -58,9 +62,9 @@ impl<C: Connector> Lane<C> {
             Err(cause) => cause,
         };
         late.attempt_failed(&cause);
-        // An attempt to connect can fail at once, for example without a free file descriptor. The
-        // late connection then gets the time until `refuses_at` to catch up, before the waiting
-        // commands are refused.
+        // A connection attempt can fail at once, for example if no file descriptor is free. In that
+        // case, give the late connection until `refuses_at` to catch up, before the queued commands
+        // are rejected.
         if has_hung
             && let Ok(Some(caught_up)) = timeout_at(refuses_at, late.take(&self.connector)).await
         {
@@ -69,8 +73,8 @@ impl<C: Connector> Lane<C> {
         Err(Failure::Down(cause))
     }
 
-    /// Makes one attempt to connect, which is abandoned if the `late` connection can be used again.
-    /// Opens the breaker if neither connection works by `refuses_at`.
+    /// Makes one connection attempt, which is abandoned if the `late` connection can be used again.
+    /// If neither connection works by `refuses_at`, opens the circuit breaker and keeps waiting.
     async fn attempt(
         &self,
         late: &mut LateLink<C::Link>,
@@ -108,8 +112,10 @@ impl<C: Connector> Lane<C> {
             {
                 return Ok(self.resume(caught_up));
             }
-            // The server has woken up after a long stall, and would now complete a handshake that
-            // has waited for it. Begin again, because the address may have moved in the meantime.
+            // The late connection has caught up after a stall that was long enough for a failover.
+            // The abandoned handshake may have been waiting for the same server, which may be the
+            // old primary by now. So connect again, to reach the server that the address leads to
+            // now.
         }
     }
 
@@ -135,22 +141,24 @@ impl<C: Connector> Lane<C> {
         if let Some(delay) = self.delay_for_watchdog() {
             delay.caught_up();
         }
-        // A server that is always too late catches up again and again. Its time for handshakes has
-        // to keep growing, so the connector is told only after a single stall.
+        // `Connector::caught_up` resets the growing timeout for handshakes. A server that is always
+        // too late catches up again and again, and needs that timeout to keep growing. So reset it
+        // only after a single stall.
         let is_single_stall = !caught_up.has_failed_again;
         if is_single_stall {
             self.connector.caught_up();
         }
-        // After a single stall, the server will probably answer in time again. So if the group needs
-        // the server, new commands wait behind the pending releases instead of being refused.
+        // After a single stall, the server will probably answer in time again. So if the group
+        // needs this server for a majority, close the circuit breaker right away. New commands then
+        // wait behind the pending releases instead of being rejected.
         if is_single_stall && self.deadline.is_server_needed() {
             self.mailbox.close_breaker();
         }
         Connected { link: caught_up.link, round_trip: None, answered_at: caught_up.answered_at }
     }
 
-    /// Returns the delay that keeps the standby from connecting while this lane tries to connect.
-    /// Returns `None` for the lane of the standby itself.
+    /// Returns the delay that keeps the watchdog thread from connecting while this lane tries to
+    /// connect. Returns `None` if this is the watchdog's own lane.
     fn delay_for_watchdog(&self) -> Option<&WatchdogDelay> {
         if self.is_watchdog {
             return None;

@@ -1,4 +1,4 @@
-//! The task of a lane: it connects, sends commands, and connects again after a failure.
+//! The *driver*: the task of a lane. It connects, sends commands, and reconnects after a failure.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -21,14 +21,15 @@ pub(crate) struct Driver<C: Connector> {
     lane: Arc<Lane<C>>,
     /// The id by which the mailbox tells this driver from its predecessors and successors.
     pub(crate) driver_id: u64,
-    /// Failures since the last batch that was answered.
+    /// The number of connection failures since the server last answered a batch.
     failures: u32,
     /// The connections whose commands the server may still run: the current connection, and earlier
-    /// connections that were not killed yet.
+    /// connections that were not yet closed with `CLIENT KILL`.
     abandoned: Vec<ConnectionId>,
     connects_early: bool,
-    /// Whether dropping the driver must not start a thread that sends the remaining releases. The
-    /// flag is set once `run` has finished, and for a driver that itself runs on such a thread.
+    /// Dropping a driver normally starts a thread that sends the remaining releases. If this flag
+    /// is true, no thread is started. The flag is set once `run` has finished, and for a driver
+    /// that itself runs on such a thread.
     is_final: bool,
 }
 
@@ -66,7 +67,7 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// A driver that connects before there is a command.
+    /// Creates a driver that connects at once, without waiting for a command.
     pub(crate) fn connecting_early(lane: &Arc<Lane<C>>, driver_id: u64) -> Self {
         let mut driver = Self::new(lane, driver_id);
         driver.connects_early = true;
@@ -82,8 +83,8 @@ impl<C: Connector> Driver<C> {
         Some(driver)
     }
 
-    /// Runs the driver until the lane is closed. A panic counts as a failure of the server:
-    /// commands are refused with its message, and the lane connects again.
+    /// Runs the driver until the lane is closed. A panic is handled like a failure of the server:
+    /// commands are rejected with the panic's message, and the lane reconnects.
     pub(crate) async fn run(mut self) {
         let lane = Arc::clone(&self.lane);
         if !self.is_final {
@@ -136,8 +137,8 @@ impl<C: Connector> Driver<C> {
                 continue;
             }
             server_error(&lane.address, failure.kind());
-            // After a first failure, the lane connects once more before it opens the breaker,
-            // because the server may only have restarted or stalled.
+            // If a connection breaks or hangs for the first time, reconnect once before opening the
+            // circuit breaker, because the server may only have restarted or stalled.
             if self.failures == 0 && !matches!(failure, Failure::Down(_)) {
                 self.failures = 1;
                 continue;
@@ -159,8 +160,8 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Uses a connection until the lane is closed or the connection fails. A connection that has
-    /// only missed a deadline is kept in `late`, where it may catch up.
+    /// Uses a connection until the lane is closed or the connection fails. If the failure is only a
+    /// missed deadline, the connection is kept in `late`, because its replies may still arrive.
     async fn serve(
         &mut self,
         mut connected: Connected<C::Link>,
@@ -182,8 +183,9 @@ impl<C: Connector> Driver<C> {
     /// Kills the earlier connections, sends the pending releases, and then sends batches.
     async fn send_all(&mut self, connected: &mut Connected<C::Link>) -> Result<(), Failure> {
         let lane = Arc::clone(&self.lane);
-        // A late connection that has caught up is still listed in `abandoned`. Remove it, because
-        // it has no command in flight, and must not kill itself.
+        // If the lane has gone back to a connection that had missed a deadline, that connection is
+        // still listed in `abandoned`. Remove it from the list, because it has no command in
+        // flight, and must not kill itself.
         self.abandoned.retain(|id| Some(id) != connected.link.id());
         // Kill the earlier connections before adding the new connection to `abandoned`. If the kill
         // fails, the new connection has sent no lock command, so it need not be killed itself.

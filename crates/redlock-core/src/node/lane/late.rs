@@ -1,21 +1,23 @@
-//! A connection that has missed a deadline, and is kept while the lane opens a new one.
+//! A *late connection*: a connection that has missed a deadline, and is kept while the lane opens a
+//! new one.
 //!
-//! Its server may only have stalled. A new connection needs a server that is below `maxclients`, a
-//! free file descriptor and several round trips. These needs are hardest to meet just after a stall.
+//! The connection is kept because its server may only have stalled. A new connection needs a server
+//! that is below `maxclients`, a free file descriptor and several round trips, and these are
+//! hardest to get just after a stall.
 //!
 //! But a stall may also have caused a failover. The late connection then leads to the old primary,
-//! which still grants locks, while the address may lead to no server at all. So the connection is
-//! used again only if one of two things speaks for it:
+//! which still grants locks, while the server's address may lead to no server at all. So the lane
+//! goes back to the late connection only if one of these two signs makes a failover unlikely:
 //!
-//! - Its server has been silent for no longer than [`SHORT_STALL`]. Failovers rarely follow so short
-//!   a silence.
-//! - Redis has just refused a new connection because of `maxclients`. So the address leads to a
-//!   running server. A refused, closed or unanswered connection proves nothing, because a proxy in
-//!   the middle of a failover behaves in the same way.
+//! - The server has been silent for no longer than [`SHORT_STALL`] (1.5 s). Failovers rarely follow
+//!   so short a silence.
+//! - Redis has just rejected a new connection because of `maxclients`, so the address leads to a
+//!   running server. A connection that is refused, closed or unanswered is no such sign, because a
+//!   proxy in the middle of a failover behaves in the same way.
 //!
 //! The late connection *catches up* when its last overdue reply has been read. These replies do not
-//! count as votes, because their callers were already answered at the deadline. The replies are
-//! still checked: some errors end a connection, and they end it even if they arrive late.
+//! count as votes, because their callers already got a timeout at the deadline. The replies are
+//! still checked, because some errors make a connection unusable, however late they arrive.
 //!
 //! # A timeline
 //!
@@ -24,36 +26,42 @@
 //! - **0 s:** The server stalls. The lane has sent a batch, and further commands wait in its queue.
 //! - **0.5 s:** The batch misses its deadline. Its callers get "unavailable", and enqueue releases,
 //!   because the server may still run their acquisitions. The lane keeps the connection, and begins
-//!   a new one.
-//! - **1 s:** Neither connection works, so the breaker opens: waiting and further commands are
-//!   refused at once, and the log says `server is unavailable`. In a group of several servers this
-//!   happens at 0.55 s, so that the others can decide.
+//!   to open a new one.
+//! - **1 s:** Neither connection works, so the circuit breaker opens: queued and further commands
+//!   are rejected at once, and the log says `server is unavailable`. In a group of several servers
+//!   this happens at 0.55 s, so that the other servers can decide without this one.
 //! - **1.2 s:** The server answers the batch. The lane checks the late replies, but counts no vote.
-//!   It abandons the new connection, sends the pending releases on the old one, and then takes
-//!   locks again.
-//! - **11.2 s:** The lane's deadline is 0.5 s again. Until now it was 1.25 s, because a server that
-//!   has stalled once often does so again.
+//!   It abandons the new connection, sends the pending releases on the old connection, and then
+//!   accepts commands again. It also raises its deadline to 1.25 s, because a server that has
+//!   stalled once often does so again.
+//! - **11.2 s:** The lane's deadline returns to 0.5 s.
 //!
-//! After a stall of 2 s, the late replies show only that some server is awake. A handshake that has
-//! waited for that server proves no more, so the lane abandons it, and connects again at once. It
-//! uses that connection, or goes back to the late one if the answer is `maxclients`.
+//! If the stall lasts 2 s instead, a failover may have happened, and the late replies may come from
+//! the old primary. The handshake of the new connection may have been waiting for that same server,
+//! so its success would not rule out a failover either. The lane therefore abandons the handshake,
+//! and at once opens another connection to the address. If that succeeds, the lane uses the new
+//! connection. If Redis rejects it because of `maxclients`, the lane goes back to the late
+//! connection.
 //!
 //! # The end of a late connection
 //!
-//! The late connection is closed if one of these happens first:
+//! The late connection is closed if one of these happens before the lane goes back to it:
 //!
-//! - **A new connection works.** It kills the late one before it sends anything else.
+//! - **A new connection works.** It sends `CLIENT KILL` for the late connection before anything
+//!   else.
 //! - **A late reply fails a check,** for example because the server has lost its data.
 //! - **Any connection finds another server at the address,** or a server that fails a check
 //!   (`node/redis/doubts.rs`).
-//! - **Two seconds pass.** The longer the wait, the more likely it is that a server at `maxclients`
-//!   is a new primary.
+//! - **Two seconds pass** ([`KEPT_FOR`]). The longer the wait, the more likely it is that a server
+//!   at `maxclients` is a new primary.
 //!
-//! The lane then connects without a pause, before something else takes the free descriptor.
+//! If the lane still needs a connection, it then connects without its usual backoff, before
+//! something else takes the file descriptor that has become free.
 //!
-//! If the lane misses another deadline before any batch was answered in time, the late connection
-//! is used only after an attempt to replace it has failed. So a server that is always too late gets
-//! no handshake that the lane then abandons.
+//! If the lane misses another deadline before any batch was answered in time, it goes back to the
+//! late connection only after an attempt to open a new connection has failed. Otherwise a server
+//! that is always too late would have to work on one handshake after another, only for the lane to
+//! abandon each of them.
 
 use std::future::{pending, poll_fn};
 use std::task::{Context, Poll, ready};
@@ -66,13 +74,14 @@ use super::link::{Connector, Link};
 use crate::cause::{Cause, Detail};
 use crate::protocol::reply::Reply;
 
-/// The longest silence that is taken to be too short for a failover. It counts from the server's
-/// last answer and not from the overdue call, because a stall can begin while the lane is idle.
+/// A failover is assumed to need a longer silence of the server than this. The silence counts from
+/// the server's last answer and not from the overdue call, because a stall can begin while the lane
+/// is idle.
 pub(super) const SHORT_STALL: Duration = Duration::from_millis(1_500);
 
-/// How long a connection is kept after its missed deadline. The time is short because a new
-/// connection may need its file descriptor, and because the server that is at `maxclients` later
-/// may be a new primary.
+/// How long a connection is kept after its missed deadline. The time is short for two reasons: a
+/// new connection may need the file descriptor, and the more time passes, the more likely it is
+/// that a `maxclients` error comes from a new primary.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// The calls of a connection whose replies have not arrived in time.
@@ -87,12 +96,13 @@ pub(crate) struct Overdue {
 /// The late connection of a lane, if it has one.
 pub(super) struct LateLink<L> {
     kept: Option<Kept<L>>,
-    /// Whether the next attempt to connect should begin without a pause. That is so in two cases:
+    /// True if the next connection attempt should begin at once, without the backoff. That is so in
+    /// two cases:
     ///
-    /// - The late connection was closed. Something else could take its file descriptor, or its
-    ///   place within `maxclients`.
-    /// - It has caught up, but nothing speaks for it. Its server is awake, so a new connection will
-    ///   now work or be refused.
+    /// - The late connection was closed. During a backoff, something else could take its file
+    ///   descriptor, or the room that it has freed under the server's `maxclients`.
+    /// - The late connection has caught up, but too late to rule out a failover. Its server is
+    ///   responding again, so a new connection will now either work or be rejected.
     is_attempt_due: bool,
 }
 
@@ -105,23 +115,26 @@ struct Kept<L> {
     answered_at: Instant,
     /// When the last overdue reply was read.
     caught_up_at: Option<Instant>,
-    /// When the latest attempt to connect failed, if it failed because of `maxclients`.
+    /// When the latest connection attempt failed, if it failed because of `maxclients`.
     full_at: Option<Instant>,
     closes_at: Instant,
-    /// Whether the missed deadline is a repeated failure: the server has answered no batch in time
+    /// True if the missed deadline is a repeated failure: the server has answered no batch in time
     /// since its previous failure.
     has_failed_again: bool,
-    /// While this is set, the connection stays unused even if it has caught up. It is cleared when
-    /// an attempt to open a new connection has failed.
+    /// While this is true, the connection stays unused even if it has caught up. The flag is set
+    /// after a repeated failure, and cleared when an attempt to open a new connection has failed.
     waits_for_attempt: bool,
 }
 
 /// What has become of a late connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
+    /// The connection has caught up, and can take commands again.
     Usable,
-    /// It has just caught up, but its server may have been replaced.
+    /// The connection has just caught up, but too late to rule out a failover, so it can't be used
+    /// for now.
     InDoubt,
+    /// The connection has to be closed.
     Ended,
 }
 
@@ -132,7 +145,7 @@ pub(super) struct CaughtUp<L> {
     pub(super) late_by: Duration,
     /// When the last overdue reply was read.
     pub(super) answered_at: Instant,
-    /// Whether the missed deadline was a repeated failure: the server had answered no batch in time
+    /// True if the missed deadline was a repeated failure: the server had answered no batch in time
     /// since its previous failure.
     pub(super) has_failed_again: bool,
 }
@@ -145,8 +158,9 @@ impl<L: Link> LateLink<L> {
     /// Keeps a connection that has just missed a deadline, and whose server last answered at
     /// `answered_at`.
     ///
-    /// If the server `has_failed_again`, the connection is used only after an attempt to replace it
-    /// has failed. Otherwise, with a server that is always too late, each late reply would make the
+    /// `has_failed_again` is true if the server has answered no batch in time since its previous
+    /// failure. The kept connection is then used only after an attempt to open a new one has
+    /// failed. Otherwise, with a server that is always too late, each late reply would make the
     /// lane abandon the handshake of its new connection. The lane would never find out whether a
     /// new connection is faster.
     pub(super) fn keep(
@@ -183,16 +197,17 @@ impl<L: Link> LateLink<L> {
         }
     }
 
-    /// Waits until the lane should stop pausing: the connection can be used again, or an attempt
-    /// to connect is due. Without a connection, that may be never. Cancel safe.
+    /// Waits until the lane should cut its backoff short: the late connection can be used again, or
+    /// a connection attempt is due (see `is_attempt_due`). If there is no late connection and no
+    /// attempt is due, the future never completes. Cancel safe.
     pub(super) async fn ends_pause(&mut self, connector: &impl Connector<Link = L>) {
         if !self.is_attempt_due && self.next_outcome(connector).await.is_none() {
             pending().await
         }
     }
 
-    /// Waits until the connection can be used again, and takes it. `None` if there is none or it
-    /// had to be closed. Cancel safe.
+    /// Waits until the late connection can be used again, and takes it. Returns `None` if there is
+    /// no late connection, or if it had to be closed. Cancel safe.
     pub(super) async fn take(
         &mut self,
         connector: &impl Connector<Link = L>,
@@ -201,7 +216,8 @@ impl<L: Link> LateLink<L> {
         self.take_usable()
     }
 
-    /// Takes the connection whose outcome was just `Usable`.
+    /// Takes the late connection. Call this only right after [`next_outcome`](Self::next_outcome)
+    /// has returned [`Outcome::Usable`].
     pub(super) fn take_usable(&mut self) -> Option<CaughtUp<L>> {
         let kept = self.kept.take()?;
         Some(CaughtUp {
@@ -212,8 +228,9 @@ impl<L: Link> LateLink<L> {
         })
     }
 
-    /// Reads the overdue replies, and closes the connection if it has to end. Returns `None` if
-    /// there is no connection. Cancel safe.
+    /// Reads the overdue replies, and waits for the next [`Outcome`] of the late connection. If
+    /// that is `Ended`, closes the connection. Returns `None` if there is no late connection.
+    /// Cancel safe.
     pub(super) async fn next_outcome(
         &mut self,
         connector: &impl Connector<Link = L>,
@@ -238,8 +255,8 @@ impl<L: Link> Kept<L> {
         cx: &mut Context<'_>,
         connector: &impl Connector<Link = L>,
     ) -> Poll<Outcome> {
-        // The time is checked here too, because a process that was suspended polls this function
-        // before its timer.
+        // Check `closes_at` here too, and not only with the timeout in `next_outcome`. After this
+        // process was suspended, `timeout_at` polls this function before it looks at its timer.
         if connector.is_in_doubt(&self.link) || self.closes_at <= Instant::now() {
             return Poll::Ready(Outcome::Ended);
         }
@@ -266,15 +283,17 @@ impl<L: Link> Kept<L> {
         if has_just_caught_up { Poll::Ready(Outcome::InDoubt) } else { Poll::Pending }
     }
 
-    /// Whether the server was last heard of too recently for a failover since then. The late replies
-    /// don't count, because an old primary sends them too.
+    /// True if the server answered, or a new connection got a `maxclients` error, within the last
+    /// [`SHORT_STALL`]. A failover is assumed to take longer. The overdue replies don't count as
+    /// answers, because an old primary would send them too.
     fn has_sign_of_life(&self) -> bool {
         let heard_at = self.full_at.unwrap_or(self.answered_at);
         heard_at.elapsed() <= SHORT_STALL
     }
 }
 
-/// Whether a connection must not be used after this reply.
+/// True if this reply makes its connection unusable: the server would reject all further commands
+/// on it, or may have lost its data.
 pub(super) const fn ends_connection(reply: &Reply) -> bool {
     match reply {
         Reply::Unfit(_) | Reply::Lost(_) => true,

@@ -1,21 +1,25 @@
-//! Notices that a connection has Nagle's algorithm, which the `redis` crate leaves on by default.
+//! Detects whether a connection uses Nagle's algorithm, which the `redis` crate leaves on by
+//! default.
 //!
-//! With that algorithm, the system holds a small write back until the previous one is acknowledged,
-//! which takes a round trip. A batch that is sent early then gains nothing. Such a batch even does
-//! harm. The system sends it only when a reply arrives, and then holds back the commands that this
-//! reply causes for another whole round trip. A lane therefore sends one batch at a time on such a
-//! connection.
+//! With that algorithm, the operating system holds a small write back until the previous write is
+//! acknowledged, which takes a round trip. So writing a second batch before the first is answered
+//! gains nothing, and even does harm. The second batch leaves only when the reply to the first
+//! arrives. The commands that callers enqueue in response to that reply are then held back behind
+//! the second batch, for another whole round trip. A lane therefore sends one batch at a time on
+//! such a connection.
 //!
-//! The connection of a pool does not reveal its socket, so only the timing of batches can reveal
-//! the algorithm. Suppose that a small batch is sent long before the previous batch is answered. If
-//! its reply still arrives a whole round trip after the reply to the previous batch, the small
+//! A connection from an application's pool does not expose its socket, so only the timing of
+//! batches can reveal the algorithm. For example, suppose that a round trip takes 10 ms, and that
+//! small batches are written at 0 ms and at 2 ms. Their replies should arrive at 10 ms and 12 ms.
+//! If the second reply arrives at 20 ms instead, a whole round trip after the first, the second
 //! batch was probably held back.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The detector assumes Nagle's algorithm once its evidence has reached this number of round trips.
+/// The detector assumes Nagle's algorithm once `NagleDetector::evidence` has reached this number of
+/// round trips, which takes at least this many batches that were held back.
 const ROUND_TRIPS_OF_EVIDENCE: u32 = 8;
 
 /// The detector stops assuming Nagle's algorithm after this many slow batches in a row that were
@@ -80,7 +84,7 @@ impl NagleDetector {
         }
     }
 
-    /// Whether the connection seems to hold small writes back.
+    /// True if the connection seems to use Nagle's algorithm, and so to hold small writes back.
     pub(crate) fn holds_writes(&self) -> bool {
         self.assumed_until.is_some()
     }
@@ -92,8 +96,9 @@ mod tests {
 
     const MIN_RTT: Duration = Duration::from_millis(1);
 
-    /// Sends a batch with this number of commands at each interval. `answered_at` maps the time of
-    /// sending to that of the answer. Times are in microseconds.
+    /// Returns a detector that has observed 30 ms of batches, one every `interval`, each with this
+    /// number of `commands`. `answered_at` maps the time at which a batch is sent to the time at
+    /// which it is answered. All times are in microseconds.
     fn after_batches(
         began: Instant,
         interval: usize,
@@ -116,7 +121,7 @@ mod tests {
 
         assert!(after_batches(began, 300, 1, held).holds_writes());
 
-        // Each reply causes the next batch.
+        // Here one batch is sent in each round trip, as if each reply triggered the next batch.
         let mut detector = after_batches(began, 1_000, 1, held);
         assert!(detector.holds_writes());
 

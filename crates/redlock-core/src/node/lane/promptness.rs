@@ -1,11 +1,14 @@
-//! Which servers of a group answer in time.
+//! Tracks which servers of a group are responsive, to decide whether a slow server gets more time.
 //!
-//! Callers wait for a slow server whenever the other votes are split. That is worth a longer
-//! deadline only if the group can't decide without that server.
+//! Whenever the votes of the other servers are split, callers have to wait for the slow server. So
+//! a longer deadline for that server is worthwhile only if the group can't reach a majority without
+//! it.
 //!
-//! So this module counts the other servers that are up, vote, and have not been late for ten
-//! seconds. If they are a majority, the deadline stays short. It never grows beyond 1.5 s, because a
-//! longer stall has to be noticed.
+//! This module therefore counts the other servers that are up, vote, and have not been slow for ten
+//! seconds. If they are a majority of the group, the slow server's [deadline](super::deadline)
+//! stays short. For example, in a group of three, a slow server gets more time only if a second
+//! server is down, in quarantine or slow. Even then, slow answers never raise the deadline beyond
+//! 1.5 s, because the lane has to notice a longer stall.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use crate::quarantine::state::States;
 /// For how long a server counts as slow after a slow answer or a missed deadline.
 pub(super) const SLOW_PERIOD: Duration = Duration::from_secs(10);
 
-/// One server's part in what its group knows about the speed of its servers.
+/// One server's handle to the shared record of which servers in its group are down or slow.
 #[derive(Clone, Debug)]
 pub(crate) struct Promptness {
     group: Arc<[Mutex<Trouble>]>,
@@ -54,8 +57,8 @@ impl Promptness {
         }
     }
 
-    /// Whether the group needs this server, because the other servers that vote and answer in time
-    /// are no majority.
+    /// True if the group needs this server, because the other servers that vote and answer in time
+    /// do not form a majority.
     pub(super) fn is_needed(&self) -> bool {
         let others = (0..self.group.len()).filter(|server| *server != self.server);
         let prompt_voters = others.filter(|server| self.is_prompt(*server) && self.votes(*server));
@@ -68,7 +71,8 @@ impl Promptness {
         !is_down && slow_until.is_none_or(|until| until <= Instant::now())
     }
 
-    /// A server in the plain mode has no report, and always votes.
+    /// True unless the server's last report says that it does not vote. In the plain mode there are
+    /// no reports, so every server counts as voting.
     fn votes(&self, server: usize) -> bool {
         self.states.of(server).is_none_or(|report| report.refusal().is_none())
     }

@@ -1,9 +1,11 @@
 //! Sends the last releases when a runtime ends, because the process may exit right afterwards.
 //!
-//! The end of a runtime drops the drivers of its lanes. This also happens when `main` returns right
-//! after a guard was dropped. Another driver then sends the remaining releases on a separate
-//! thread. With `own_thread`, the drivers live on another thread anyway. In both cases the runtime
-//! waits a short time for the releases.
+//! When a runtime ends, it drops the tasks ([drivers](super::driver)) of its lanes, even if they
+//! still have releases to send. That happens, for example, when `main` returns right after a guard
+//! was dropped. Each such lane then starts a new driver on a separate thread, which sends the
+//! remaining releases. With `own_thread`, no new driver is needed, because the drivers run on the
+//! library's own thread. In both cases, the ending runtime waits up to [`SHUTDOWN_GRACE`] for the
+//! releases.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,10 +24,12 @@ use super::link::Connector;
 use crate::node::Node;
 use crate::tasks::{TaskRuntime, reporter, run_on_thread};
 
-/// The time for the last releases, for all lanes of a [`Redlock`](crate::Redlock) together.
+/// The *grace period*: the total time that all lanes of a [`Redlock`](crate::Redlock) get to send
+/// their last releases.
 pub(crate) const SHUTDOWN_GRACE: Duration = Duration::from_millis(250);
 
-/// The time for which the lanes of a [`Redlock`](crate::Redlock) may delay the end of a runtime.
+/// Divides the grace period among the lanes of a [`Redlock`](crate::Redlock), so that together they
+/// delay the end of a runtime by at most [`SHUTDOWN_GRACE`].
 #[derive(Debug, Default)]
 pub(crate) struct ShutdownGrace(Mutex<GraceState>);
 
@@ -57,11 +61,11 @@ impl ShutdownGrace {
     }
 }
 
-/// The shutdown of one lane.
+/// The state that one lane needs to send its last releases.
 #[derive(Debug, Default)]
 pub(crate) struct LaneShutdown {
-    /// The grace period that all lanes share. It is `None` if the lane does not outlive its
-    /// runtime, because its server is simulated.
+    /// The grace period that all lanes share. It is `None` for a lane that sends nothing after its
+    /// runtime has ended: the lane of a simulated server, and the watchdog's lane.
     grace: Option<Arc<ShutdownGrace>>,
     /// The id of the latest driver that `flush_in_background` has started. `wait_for_flush` takes
     /// the id, and waits for that driver.
@@ -99,8 +103,9 @@ impl LaneShutdown {
 }
 
 impl<C: Connector> Lane<C> {
-    /// Sends the remaining releases on a thread, for a caller without a runtime. This method does
-    /// not wait for the thread. `wait_for_flush` waits for it when the last handle is dropped.
+    /// Sends the remaining releases on a separate thread, for a caller that is outside of any
+    /// runtime. This method does not wait for the thread. `wait_for_flush` does that when the last
+    /// `Redlock` handle or guard is dropped.
     pub(crate) fn flush_in_background(self: &Arc<Self>) {
         self.shutdown.renew();
         if let Some(driver_id) = self.flush() {
@@ -110,8 +115,9 @@ impl<C: Connector> Lane<C> {
         }
     }
 
-    /// Sends the remaining releases on a thread, and waits for the lane's share of
-    /// [`SHUTDOWN_GRACE`]. Blocks the calling thread, which is fine where a runtime ends.
+    /// Sends the remaining releases on a separate thread, and waits for that thread for at most the
+    /// lane's share of [`SHUTDOWN_GRACE`]. This blocks the calling thread, which is acceptable
+    /// because its runtime is shutting down.
     pub(crate) fn flush_and_wait(self: &Arc<Self>) {
         let Some(grace) = &self.shutdown.grace else { return };
         let share = grace.share();
@@ -120,7 +126,8 @@ impl<C: Connector> Lane<C> {
         }
     }
 
-    /// Waits for a flush in the background, for the lane's share of [`SHUTDOWN_GRACE`].
+    /// Blocks until the thread that `flush_in_background` started has sent its releases, for at
+    /// most the lane's share of [`SHUTDOWN_GRACE`].
     pub(crate) fn wait_for_flush(&self) {
         let driver_id = self.shutdown.flushing.lock().take();
         if let (Some(driver_id), Some(grace)) = (driver_id, &self.shutdown.grace) {
@@ -141,9 +148,10 @@ impl<C: Connector> Lane<C> {
             lane.mailbox.allow_flush(SHUTDOWN_GRACE);
             spawn(driver.run());
             let all_sent = async {
-                // Another runtime may enqueue further commands, which this driver has to send. Once
-                // this driver has retired, it is not polled again, so it can't replace the waker of
-                // the next driver.
+                // Loop, because callers on another runtime may enqueue further commands, which this
+                // driver has to send as long as it is registered. Once `retire_driver` succeeds,
+                // this thread's runtime ends without polling the driver again, so the driver can't
+                // replace the waker of its successor in the mailbox.
                 while !lane.mailbox.retire_driver() {
                     lane.mailbox.drained().await;
                 }
@@ -190,8 +198,9 @@ impl TaskRuntime {
         }
     }
 
-    /// Waits for the last releases, for [`SHUTDOWN_GRACE`] at most, if the application's runtime
-    /// has ended or is shutting down. Does nothing while that runtime is still running.
+    /// With `own_thread`, blocks until the last releases are sent, for [`SHUTDOWN_GRACE`] at most,
+    /// if the application's runtime has ended or is shutting down. Does nothing while that runtime
+    /// is still running, because the task of `delay_runtime_end` will wait for the releases.
     pub(crate) fn wait_for_releases(&self, nodes: impl FnOnce() -> Vec<Arc<dyn Node>>) {
         if let Some(own) = &self.own
             && !own.is_awaited.load(Ordering::Acquire)
@@ -201,7 +210,8 @@ impl TaskRuntime {
     }
 }
 
-/// Waits for the last releases when it is dropped.
+/// When dropped, blocks the thread until `nodes` have sent their last releases, for
+/// [`SHUTDOWN_GRACE`] at most.
 struct LastReleases {
     tasks: TaskRuntime,
     nodes: Vec<Arc<dyn Node>>,
@@ -233,7 +243,8 @@ mod tests {
         let lane = LaneShutdown::new(&grace);
         (0..3).for_each(|_| lane.driver_started());
 
-        // A busy machine could use up the usual time.
+        // Use a grace period of hours, because on a busy machine this test could take longer than
+        // `SHUTDOWN_GRACE`.
         let hour = Duration::from_hours(1);
         grace.0.lock().until = Some(Instant::now() + 3 * hour);
         let first = grace.share();

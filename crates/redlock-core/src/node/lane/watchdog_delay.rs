@@ -1,8 +1,11 @@
-//! Delays the connection of an idle standby while its server is down or slow.
+//! Delays the connection of the [watchdog thread](crate::lock::watchdog) while its server is down
+//! or slow, unless the watchdog has a lock to renew.
 //!
-//! The standbys of a service cause half of its TLS handshakes. So a standby lets the other lanes
-//! connect first, and then waits for a random time. If all standbys connected at once, the server
-//! would miss the deadlines of the other lanes again.
+//! Each process opens an ordinary connection and a watchdog connection to the server, so the
+//! watchdogs cause half of the TLS handshakes of a service. To relieve the server, a watchdog lets
+//! the ordinary lanes connect first. If they were slow to connect, it then waits for a random time.
+//! If the watchdogs of all processes connected at once, the server would miss the deadlines of the
+//! ordinary lanes again.
 
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
@@ -12,17 +15,19 @@ use tokio::time::Instant;
 
 use crate::node::HeldLocks;
 
-/// How often a delayed standby checks whether it is needed.
+/// How often a delayed watchdog checks whether its delay is over, or a lock needs it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest delay after an attempt of another lane.
+/// The longest that a connection attempt of an ordinary lane can delay the watchdog.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// If another lane was slow to connect, the standby waits for a random time of up to this multiple
-/// of the time that connecting took. The time that connecting took is about the time that the busy
-/// server needed for the handshakes of all instances of the service. The standbys of these
-/// instances spread their own handshakes over a period that is several times as long, and so take
-/// only a small share of the server's time.
+/// If an ordinary lane was slow to connect, the watchdog waits for a random time of up to this
+/// multiple of the time that connecting took. For example, if connecting took 2 s, the watchdog
+/// waits for 0 to 16 s.
+///
+/// The 2 s are about what the busy server needed for the handshakes of all instances of the
+/// service. Their watchdogs spread as many handshakes over 16 s, and so take only a small share of
+/// the server's time.
 const SPREAD: u32 = 8;
 
 #[derive(Debug, Default)]
@@ -31,25 +36,26 @@ pub(crate) struct WatchdogDelay {
     ends: Mutex<Ends>,
 }
 
-/// The standby can be delayed for two reasons. Each field has the time at which one of these delays
-/// ends, or `None` if its reason does not apply.
+/// The watchdog can be delayed for two reasons. Each field holds the time at which one of these
+/// delays ends, or `None` if its reason does not apply.
 #[derive(Debug, Default)]
 struct Ends {
-    /// The end of the delay while another lane is trying to connect.
+    /// The end of the delay while an ordinary lane is trying to connect.
     of_outage: Option<Instant>,
-    /// The end of the random delay after another lane was slow to connect.
+    /// The end of the random delay after an ordinary lane was slow to connect.
     of_spread: Option<Instant>,
 }
 
 impl WatchdogDelay {
-    /// Records that another lane begins an attempt to connect.
+    /// Records that an ordinary lane begins a connection attempt.
     pub(super) fn attempt_begins(&self) {
         self.ends.lock().of_outage = Some(Instant::now() + MAX_DELAY);
     }
 
-    /// Records an attempt that succeeded after the time `took`. The server counts as slow if that
-    /// is longer than `prompt`. Failed attempts don't count, because a long outage says nothing
-    /// about the speed of the server that has come back.
+    /// Records that an ordinary lane has connected, and that its last attempt `took` this long. If
+    /// `took` is longer than `prompt`, the server counts as slow, and a random delay begins.
+    /// Otherwise the delay ends. The time of failed attempts is not included, because a long outage
+    /// says nothing about the speed of the server that has come back.
     pub(super) fn connected(&self, took: Duration, prompt: Duration) {
         let mut ends = Ends::default();
         if took > prompt {
@@ -59,13 +65,15 @@ impl WatchdogDelay {
         *self.ends.lock() = ends;
     }
 
-    /// Records that the late connection of another lane has caught up, so that the lane needs no
-    /// new connection. Catching up says nothing about the speed of handshakes, so the delay returns
-    /// to what it was before the lane tried to connect.
+    /// Records that an ordinary lane has gone back to its [late connection](super::late), and so
+    /// needs no new one. That says nothing about the speed of handshakes, so the delay returns to
+    /// what it was before the lane tried to connect.
     pub(super) fn caught_up(&self) {
         self.ends.lock().of_outage = None;
     }
 
+    /// True if the watchdog should not connect yet: a delay is running, and no held lock needs the
+    /// watchdog.
     pub(super) fn is_active(&self) -> bool {
         let Ends { of_outage, of_spread } = *self.ends.lock();
         if of_outage.max(of_spread) <= Some(Instant::now()) {
@@ -92,7 +100,8 @@ mod tests {
         }
     }
 
-    /// The seconds that a standby waits after what another lane has recorded.
+    /// Returns how many seconds the watchdog waits after `record` has played the part of an
+    /// ordinary lane.
     async fn wait_after(record: impl AsyncFnOnce(&WatchdogDelay), is_needed: bool) -> u64 {
         let delay = WatchdogDelay::default();
         let locks: Arc<dyn HeldLocks> = Arc::new(is_needed);

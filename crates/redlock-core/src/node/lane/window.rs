@@ -1,16 +1,20 @@
-//! The window of a lane: the number of batches that may be in flight at once.
+//! The in-flight window of a lane: the number of batches that may be sent and unanswered at once.
 //!
-//! A command that waits for room in the window loses up to a round trip. But each batch costs the
-//! client and the server a system call and, in the default mode, a witness. So the window is wide
-//! while the client and the server have time to spare, and narrow when they are busy, which makes
-//! the batches fewer and larger.
+//! If the window is full, a new command has to wait, for up to a round trip. But each batch costs
+//! the client and the server a system call and, in the default mode, a [data-loss
+//! check](crate::quarantine::data_loss_check). So the window is wide while the client and the
+//! server have time to spare, and narrow when they are busy, which makes the batches fewer and
+//! larger.
 //!
-//! The round trips show how busy they are. The shortest round trip of a small batch is the *minimum
-//! round-trip time*, `min_rtt`. The average time by which round trips exceed `min_rtt` is their
-//! *queueing* time: batches wait for the client or the server, or are being worked on. The window
-//! allows `min_rtt / (queueing / 2)` batches. With evenly spread commands, the wait for room is
-//! then shorter than the queueing time. Nothing paces the batches, so a burst can fill the window
-//! at once.
+//! The round-trip times show how busy the client and the server are. The shortest round trip of a
+//! small batch is the *minimum round-trip time*, `min_rtt`. The average time by which round trips
+//! exceed `min_rtt` is the *queueing* time, in which batches wait for the client or the server, or
+//! are being worked on. The window allows `min_rtt / (queueing / 2)` batches. If commands arrive
+//! evenly, a command then waits for room in the window for less than the queueing time. Nothing
+//! paces the batches, so a burst can fill the window at once.
+//!
+//! For example, suppose that `min_rtt` is 1 ms. If round trips take 1.5 ms, the queueing time is
+//! 0.5 ms, and the window allows 4 batches. If they take 1.2 ms, it allows 10.
 
 use std::time::Duration;
 
@@ -18,15 +22,16 @@ use std::time::Duration;
 /// on average.
 const MAX_WINDOW: u128 = 16;
 
-/// The largest window while the client or the server is busy.
+/// The largest value of [`Window::size_when_busy`], the size that the window keeps however busy the
+/// client or the server is.
 const MAX_BUSY_WINDOW: u128 = 8;
 
 /// The lower limit of the spacing, which is the intended time between two batches. The window size
 /// is `min_rtt / spacing`. This limit is about the CPU time of a small batch.
 const MIN_SPACING: Duration = Duration::from_micros(40);
 
-/// The upper limit of the spacing between batches, reached when the client or the server is busy. A
-/// longer spacing would leave both idle while batches travel.
+/// The upper limit of the spacing between batches, which is reached when the client or the server
+/// is busy. With a longer spacing, both would be idle while the batches are on the network.
 const MAX_SPACING: Duration = Duration::from_micros(350);
 
 /// Below this round-trip time, the server counts as local and gets one batch at a time. Such a
@@ -36,7 +41,8 @@ const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(120);
 /// The queueing time is an average over about this number of batches.
 const AVERAGED_BATCHES: u32 = 16;
 
-/// A batch with at most this number of commands is a sample for the minimum round-trip time.
+/// A batch with at most this many commands is small enough for its round trip to be a sample of
+/// `min_rtt`.
 const SMALL_BATCH: usize = 2;
 
 #[derive(Debug, Default)]
@@ -51,7 +57,8 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Takes note of the round trip of a batch with this number of commands.
+    /// Records that a batch with this number of `commands` was answered after `round_trip`, and
+    /// recomputes the window size.
     pub(crate) fn observe(&mut self, round_trip: Duration, commands: usize) {
         self.recent.observe(round_trip);
         if commands <= SMALL_BATCH || self.min_rtt.value.is_none_or(|known| round_trip < known) {
@@ -76,7 +83,8 @@ impl Window {
         self.min_rtt.value.unwrap_or_default()
     }
 
-    /// Whether the server is as near as one on the same machine.
+    /// True if the server answers as quickly as one on the same machine: `min_rtt` is below
+    /// [`LOCAL_ROUND_TRIP`], and the window allows only one batch.
     pub(crate) fn is_near(&self) -> bool {
         self.min_rtt() < LOCAL_ROUND_TRIP && self.size() == 1
     }
@@ -85,15 +93,17 @@ impl Window {
         self.size.max(self.size_when_busy())
     }
 
-    /// The lower limit of the window size. It follows the round trips of all batches, so the window
-    /// also grows if the latency rises while no batch is small enough to update `min_rtt`.
+    /// Returns the lower limit of the window size. This limit is computed from the round trips of
+    /// all batches, large ones included. So if the network latency rises while no batch is small
+    /// enough to update `min_rtt`, the window still grows.
     pub(crate) fn size_when_busy(&self) -> usize {
         let batches = self.shortest().as_micros() / MAX_SPACING.as_micros();
         batches.clamp(1, MAX_BUSY_WINDOW) as usize
     }
 }
 
-/// The shortest of the recent samples. It covers between `N` and 2 × `N` samples.
+/// Tracks the minimum of the most recent samples. The minimum covers the last `N` to 2 × `N`
+/// samples.
 #[derive(Debug, Default)]
 struct Shortest<const N: u32> {
     value: Option<Duration>,
@@ -119,8 +129,8 @@ impl<const N: u32> Shortest<N> {
 mod tests {
     use super::*;
 
-    /// The size after many batches with this round trip in microseconds, and this number of
-    /// commands.
+    /// Returns the window size after many batches, each with this number of `commands` and a round
+    /// trip of `micros` microseconds.
     fn size_after(window: &mut Window, micros: u64, commands: usize) -> usize {
         (0..512).for_each(|_| window.observe(Duration::from_micros(micros), commands));
         window.size()

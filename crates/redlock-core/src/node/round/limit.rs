@@ -1,8 +1,9 @@
 //! Limits how long a caller waits for the votes of a round.
 //!
-//! Each server has its own, shorter deadline. But the timer of that deadline runs on the runtime of
-//! the connection, which the application may block, or leave idle between two calls of `block_on`.
-//! So the [standby](crate::lock::watchdog) checks all waiting callers periodically. A timer for each
+//! Normally each server's own, shorter deadline ends the wait. But the timer of that deadline runs
+//! on the runtime of the connection. It does not fire if the application blocks that runtime, or
+//! leaves it idle between two calls of `block_on`. So the [watchdog thread](crate::lock::watchdog)
+//! checks all waiting callers periodically. One periodic check is used because a timer for each
 //! caller would cost more than any other part of a lock.
 
 use std::mem::replace;
@@ -16,8 +17,8 @@ use tokio::time::sleep;
 
 use super::Round;
 
-/// Ends each round whose caller has waited for `limit`. The check is periodic, so a wait can last
-/// up to 1.5 × `limit`.
+/// Counts the missing votes of a round as timeouts once its caller has waited for `limit`. The
+/// check is periodic, so a wait can last up to 1.5 × `limit`.
 #[derive(Debug)]
 pub(crate) struct RoundLimit {
     limit: Duration,
@@ -35,7 +36,7 @@ struct Waits {
     is_tick_due: bool,
 }
 
-/// A caller that waits for a round.
+/// Registers a waiting caller with the [`RoundLimit`], until this value is dropped.
 pub(super) struct Wait<'l> {
     limit: &'l RoundLimit,
     index: usize,
@@ -59,7 +60,8 @@ impl RoundLimit {
         Wait { limit: self, index }
     }
 
-    /// Ends overdue rounds, for as long as it is polled.
+    /// Checks the waiting callers periodically, and ends the rounds that are overdue. The future
+    /// never completes, and the limit is enforced only while it is polled.
     pub(crate) async fn enforce(&self) {
         loop {
             while self.waits.lock().is_tick_due {
