@@ -18,31 +18,34 @@ use crate::work::ResponseMark;
 use crate::{BoxError, grpc};
 
 impl PendingRecord {
-    /// Saves the response in a transaction of the handler, so that the work and its record are
-    /// committed together. Return this response after the commit. The layer then stores nothing
-    /// more.
+    /// Saves the response in the handler's own transaction, so that the work and its record are
+    /// committed together. Commit the transaction, and then return the response that this method
+    /// returns. The layer then writes nothing more, whatever the status is, and regardless of
+    /// `begin_work` and `record_if`.
     ///
     /// The transaction must be in the same database as the layer's
     /// [`SqlRecords`](super::SqlRecords), because this method writes to the table of that store. It
     /// does not work with any other store.
     ///
-    /// If the handler does all of its work in this transaction, the work is done exactly once:
+    /// If the handler does all of its work in this transaction, the work is done exactly once. Set
+    /// the handler up as follows:
     ///
     /// - Set [`Unfinished::Rerun`](super::Unfinished::Rerun). A request without a record has done
-    ///   no work, so a retry may be handled. In a running service, set it last: after all instances
-    ///   use `save_in`, and after you have settled the requests that were interrupted before that.
-    ///   Their work may be done, and would be repeated.
-    /// - [Discard](Self::discard) the response if the transaction fails. If the commit has
-    ///   succeeded although it returned an error, the record stays, and the retry gets the stored
-    ///   response.
+    ///   no work, so its retry can safely run the handler. In a running service, set this policy
+    ///   last: after all instances use `save_in`, and after you have reconciled the requests that
+    ///   were interrupted before then. The work of those requests may be done, and a retry would
+    ///   repeat it.
+    /// - If the transaction fails, [discard](Self::discard) the error response, so that the client
+    ///   can retry. This is safe even if the commit has succeeded although it returned an error:
+    ///   the committed record stays, and the retry gets the stored response.
     /// - If two handlers run at once because a lock was lost, one of them gets
-    ///   [`SaveError::Superseded`].
+    ///   [`SaveError::Superseded`], and has to roll back.
     ///
     /// The body is stored if its length is known and at most
     /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise the response is
-    /// stored without its body, and duplicates get a 410, or its status if they are HTTP webhooks.
-    /// A [placeholder](crate::idempotency#what-is-stored) is not replayed either. A stored body
-    /// loses its trailers, except for a gRPC status.
+    /// stored without its body. Retries then get a 410, and the next delivery of an HTTP webhook
+    /// gets the stored status. A [placeholder](super::IdempotencyLayer#placeholder-responses) is
+    /// not replayed either. A stored body loses its trailers, except for a gRPC status.
     ///
     /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.
@@ -111,7 +114,7 @@ impl PendingRecord {
     ///
     /// # Errors
     ///
-    /// [`SaveError`]. Roll back the transaction then.
+    /// Returns a [`SaveError`] if the record was not saved. Roll the transaction back in that case.
     ///
     /// # Cancel safety
     ///
@@ -131,8 +134,9 @@ impl PendingRecord {
         let max = self.settings.max_response_body as u64;
         if framing::known_length(&body).is_some_and(|length| length <= max) {
             let read = body.collect().await.map_err(|error| SaveError::Body(error.into()))?;
-            // A gRPC call fails without its status. The status waits in the headers, from which the
-            // layer moves it back into the trailers.
+            // The new body is built from bytes and has no trailers, but a gRPC call fails without
+            // its status. So keep the status in the headers, from which the layer moves it back
+            // into the trailers.
             if self.settings.needs_grpc_trailers(&parts.headers)
                 && let Some(mut trailers) = read.trailers().cloned()
                 && let Some(status) = grpc::take_status(&mut trailers)
@@ -141,7 +145,9 @@ impl PendingRecord {
             }
             let bytes = read.to_bytes();
             body = bytes.clone().into();
-            // If the response stays chunked, the layer hides the size of this body.
+            // The body is in memory, so a plain `Transfer-Encoding: chunked` is removed. The result
+            // can be ignored: if the response stays chunked, the layer hides the exact size of this
+            // body later.
             framing::settle(&mut parts.headers, true);
             whole = Some((bytes, HeaderMap::new()));
         }
@@ -165,10 +171,10 @@ impl PendingRecord {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum SaveError {
-    /// This request lost its lock. Another request with the same key has finished, or is running
-    /// under a later lock.
+    /// This request lost its lock, and another request with the same key has either completed or is
+    /// running under a later lock.
     Superseded,
-    /// The body of the response failed.
+    /// Reading the body of the response failed.
     Body(BoxError),
     /// An error of the database.
     Database(sqlx::Error),
