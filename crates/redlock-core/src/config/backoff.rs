@@ -1,4 +1,4 @@
-//! The pauses between attempts.
+//! The backoff between attempts to acquire a lock, or to connect to a server.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl Backoff {
         sum
     }
 
-    /// The longest possible pause after an attempt.
+    /// Returns the longest possible pause after the attempt with this number, counted from 0.
     fn limit(&self, attempt: u32) -> Duration {
         let exponential = self.base.as_nanos().saturating_mul(1 << attempt.min(127));
         u64::try_from(exponential).map_or(self.cap, Duration::from_nanos).min(self.cap)

@@ -1,43 +1,49 @@
 //! The clock drift that is subtracted from leases.
 //!
-//! # Why stepped clocks do no harm with `max_clock_skew`
+//! # Why clock jumps do no harm with `max_clock_skew`
 //!
-//! Let *d* be `max_clock_skew`. Each batch reads the time of the server before its votes and after
-//! them. A vote counts only if both times differ from the clock of the client by at most *d*. A
-//! step forward and back within one batch is not detected.
+//! Let *d* be `max_clock_skew`. Each batch of commands reads the server's clock twice: before its
+//! votes and after them. A vote counts only if both readings differ from the clock of the sending
+//! process by at most *d*. A jump forward and back within one batch is not detected.
 //!
-//! Let A and B be two locks of one key, and take a server that voted first for A and then for B.
-//! The server drops the key of A when its own clock has advanced by the TTL since its vote for A.
+//! Let A and B be two locks on the same key, and let S be a server that voted first for A and later
+//! for B. S expires the key of A when its own clock has advanced by the TTL since its vote for A.
 //!
-//! 1. At the vote for A, the server's clock was within *d* of the clock of A's process. The same
-//!    holds for B.
-//! 2. If fewer than a majority of clocks are wrong, one of the servers that voted for B had the
-//!    right time. The clock of B's process was therefore within *d* of the right time, and the
-//!    clock of our server was within 2*d* of it. The same holds for A.
-//! 3. So at least the TTL minus 4*d* passed between the two votes, whatever happened to the clock
-//!    of the server in between. The lease of A is shorter than that time.
+//! 1. When S voted for A, its clock was within *d* of the clock of A's process. Likewise, when S
+//!    voted for B, its clock was within *d* of the clock of B's process.
+//! 2. If fewer than a majority of the clocks are wrong, at least one server that voted for B had
+//!    the right time. The clock of B's process was therefore within *d* of the right time. By step
+//!    1, the clock of S was then within 2*d* of the right time. The same holds at the vote for A.
+//! 3. Between its two votes, the clock of S advanced by at least the TTL, and it was wrong by at
+//!    most 2*d* at each end. So at least the TTL minus 4*d* really passed, whatever happened to
+//!    that clock in between. The lease of A is shorter than that time, so it has ended before S
+//!    votes for B.
 //!
-//! If a server's clock jumps forward and back, the clock is right again when the server votes for
-//! B, but the key of A has expired too early. So a process that sees a wrong clock puts that server
-//! into quarantine, until every lock that the server may have dropped has expired. The process does
-//! this only if a majority of the servers agree with its own clock.
+//! Suppose that a server's clock jumps forward and later back. The key of A expires too early, yet
+//! the clock is right again when the server is asked to vote for B. So a process that sees a wrong
+//! clock puts that server into quarantine, until every lock that the server may have dropped has
+//! expired. The process does this only if the clocks of a majority of the servers agree with its
+//! own clock.
 //!
 //! # Why a slow reply does not excuse a difference
 //!
-//! A batch compares the server's time with the moment at which it was sent, so a stall can cause a
-//! needless quarantine. But these two servers give the same reply at the same moment:
+//! The server's time is compared with the moment at which the batch was sent, so a stall looks like
+//! a clock that is ahead, and can cause a needless quarantine. That can't be avoided, because these
+//! two servers give the same reply at the same moment:
 //!
-//! - The clock is right, and the batch runs 800 ms after it was sent.
-//! - The clock is 400 ms ahead, and the batch and its reply take 400 ms each.
+//! - The first server's clock is right, and the batch runs 800 ms after it was sent.
+//! - The second server's clock is 400 ms ahead, and the batch and its reply take 400 ms each.
 //!
-//! The second server drops keys 400 ms too early. With a *d* of 50 ms and a TTL of 10 s, a lease
-//! ends only 302 ms before its key. Once that clock is corrected, only the quarantine keeps the
-//! server from voting for B while A is still valid. Asking again does not tell the two servers
-//! apart, because the correction may come first.
+//! The second server may have expired keys 400 ms too early. With a *d* of 50 ms and a TTL of 10 s,
+//! a lease ends only 302 ms before its key expires, so A may still be valid when its key is gone.
+//! Once the server's clock is corrected, only the quarantine keeps the server from voting for B
+//! during A's lease. Reading the time again does not tell the two servers apart, because the clock
+//! may be corrected before the second read.
 //!
-//! This strict rule applies to the answers that an attempt has when it is decided. After any other
-//! sign of a wrong clock, the opener reads the time again, and begins a quarantine only for a
-//! difference that the round trip of that read does not explain.
+//! This strict rule applies only to the answers that have arrived by the time an attempt to lock
+//! succeeds or fails. After any other sign of a wrong clock, the background task in
+//! `supervisor/end_quarantine.rs` reads the server's time again. It begins a quarantine only if the
+//! round-trip time of that read does not explain the difference.
 
 use std::time::Duration;
 
@@ -47,14 +53,16 @@ const CLOCK_PRECISION: Duration = Duration::from_millis(2);
 
 /// How many times `max_clock_skew` is subtracted from a lease. Two processes compare their clocks
 /// with the clock of a server: the holder of the lock, and the next process, which finds the key
-/// expired. The clock of each process may be wrong by `max_clock_skew`, and each may differ from
-/// the server's clock by as much again, which makes four.
+/// expired. The clock of each process may be wrong by `max_clock_skew`, and the server's clock may
+/// differ from it by another `max_clock_skew`. Two such errors for each of two processes make four.
 const SKEWS: u32 = 4;
 
-/// The largest difference between clocks during one lease.
+/// The allowance for clock errors: the largest amount by which the clocks of the holder and a
+/// server may diverge during one lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drift {
-    /// The share of the lease by which clocks at different rates may differ.
+    /// The configured `drift_factor`: the fraction of the TTL that allows for clocks that run at
+    /// different rates.
     pub(super) factor: f64,
     /// The configured `max_clock_skew`, or zero if it is off.
     pub(super) max_skew: Duration,
@@ -72,7 +80,8 @@ impl Drift {
         share.saturating_add(self.fixed())
     }
 
-    /// Returns how long a lock is valid from the start of its acquisition or extension to `ttl`.
+    /// Returns how long a lock with this `ttl` is valid, counted from the moment at which its
+    /// acquisition or extension began.
     pub(crate) fn validity_of(self, ttl: Duration) -> Duration {
         ttl.saturating_sub(self.of(ttl))
     }
@@ -87,15 +96,16 @@ impl Drift {
 /// quarantine has to last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
-    /// How long other processes may still acquire locks on the previous primary after the new one
-    /// has begun its quarantine. Zero without Sentinels or a cluster.
+    /// How long after a failover other processes may still acquire locks on the previous primary,
+    /// counted from the start of the new primary's quarantine. It is `LEAVING_TIME` with Sentinels
+    /// or a Redis Cluster, and zero otherwise.
     pub(crate) leaving: Duration,
     pub(super) drift: Drift,
 }
 
 impl Lifetimes {
-    /// How long a forgotten lock with this TTL may still be held: the TTL, `leaving` and the clock
-    /// drift.
+    /// Returns how long a forgotten lock with this TTL may still be held: the sum of `ttl`,
+    /// `leaving` and the clock drift.
     pub(crate) fn of(self, ttl: Duration) -> Duration {
         let longest = ttl.saturating_add(self.leaving);
         longest.saturating_add(self.drift.of(longest))

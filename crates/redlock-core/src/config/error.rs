@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The error for a setting that can't be used. It has the field, the value and a fix, and never
-/// shows a password.
+/// The error for an invalid setting. It names the setting, shows the invalid value, and says how to
+/// correct it. It never shows a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     field: String,
@@ -12,19 +12,19 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Returns the setting, such as `ttl` or `cluster[1].servers[0]`.
+    /// Returns the name of the invalid setting, such as `ttl` or `cluster[1].servers[0]`.
     #[must_use]
     pub fn field(&self) -> &str {
         &self.field
     }
 
-    /// Returns the value that can't be used. Passwords are masked.
+    /// Returns the invalid value. Passwords are masked.
     #[must_use]
     pub fn value(&self) -> &str {
         &self.value
     }
 
-    /// Returns how to correct the value.
+    /// Returns advice on how to correct the value.
     #[must_use]
     pub fn fix(&self) -> &str {
         &self.fix
@@ -38,18 +38,19 @@ impl ConfigError {
         Self { field: field.into(), value: value.to_string(), fix: fix.into() }
     }
 
-    /// Adds to the error which part of the value has caused it.
+    /// Prefixes the advice with the part of the value that is invalid, such as
+    /// `sentinels[1] of mymaster`.
     pub(crate) fn because_of(self, part: &str) -> Self {
         Self { fix: format!("{part}: {}", self.fix), ..self }
     }
 
-    /// Adds the position in a file to the error.
+    /// Appends a position in a file, such as `line 3 of locks.toml`, to the advice.
     #[cfg(feature = "toml")]
     pub(crate) fn at(self, position: impl fmt::Display) -> Self {
         Self { fix: format!("{} ({position})", self.fix), ..self }
     }
 
-    /// Makes the error name another field.
+    /// Replaces the name of the setting that the error reports.
     pub(crate) fn of(self, field: impl Into<String>) -> Self {
         Self { field: field.into(), ..self }
     }

@@ -1,14 +1,14 @@
-//! The fingerprint of a configuration: the settings that all processes of the same servers must
-//! share.
+//! The configuration fingerprint: a string with the settings on which all processes that use the
+//! same servers must agree, such as `ring xxh3, servers a:6379/0 b:6379/0 c:6379/0`.
 //!
-//! Servers store the fingerprint, and refuse a process whose fingerprint differs. Its format is
-//! therefore part of the protocol. It must not use `Debug`, because a new compiler or a renamed
-//! variant may change that text.
+//! Servers store the fingerprint, and reject a process whose fingerprint differs. Its format is
+//! therefore part of the protocol. Never build it from `Debug` output, because a new compiler or a
+//! renamed variant may change that output.
 //!
-//! The seeds of a Redis Cluster are not part of the fingerprint, because processes may use
-//! different seeds. Instead, each cluster gets a fingerprint that marks the cluster's own group. A
-//! cluster therefore refuses a process whose configuration assigns that cluster to a different
-//! group.
+//! The seed nodes of a Redis Cluster are not part of the fingerprint, because processes may use
+//! different seeds. Instead, the fingerprint that is sent to a cluster lists that cluster as
+//! `this:cluster/0`, and any other cluster as `another:cluster/0`. A cluster therefore rejects a
+//! process whose configuration assigns that cluster to a different group.
 
 use crate::config::defaults::DEFAULT_MAX_READERS;
 use crate::config::server::CheckedServer;
@@ -16,7 +16,8 @@ use crate::config::{CheckedGroup, Config};
 use crate::protocol::ring::RingScheme;
 
 impl Config {
-    /// Returns the fingerprint for the server `at`. Errors show it to operators.
+    /// Returns the fingerprint to send to the server `at`, which affects the result only if it is a
+    /// Redis Cluster. Errors show the fingerprint to operators.
     pub(crate) fn fingerprint(&self, at: Option<&CheckedServer>) -> String {
         let next = self.next_fingerprint(at);
         match self.previous_fingerprint(at) {
@@ -31,7 +32,8 @@ impl Config {
         (!self.previous.is_empty()).then(|| self.fingerprint_of(&self.previous, at))
     }
 
-    /// The fingerprint after a resharding.
+    /// Returns the fingerprint of the current groups alone, without the previous groups. It is the
+    /// fingerprint that applies once a resharding has finished.
     pub(crate) fn next_fingerprint(&self, at: Option<&CheckedServer>) -> String {
         self.fingerprint_of(&self.groups, at)
     }
@@ -69,11 +71,13 @@ impl Config {
     }
 }
 
-/// Returns the address in lower case, with one spelling for the local host.
+/// Returns the address of `server` as the fingerprint shows it: in lower case, and with `localhost`
+/// and `[::1]` written as `127.0.0.1`.
 fn address(server: &CheckedServer, at: Option<&CheckedServer>) -> String {
     if server.is_cluster() {
-        // The result has the form `host:port/database`, so that the quarantine script treats a
-        // single cluster like any single server.
+        // Imitate the form `host:port/database`. If a configuration has only one server,
+        // `quarantine.lua` ignores the `host:port` part when it compares fingerprints, and a single
+        // cluster has to be treated in the same way.
         let which = if at.is_some_and(|at| server.is_same_as(at)) { "this" } else { "another" };
         return format!("{which}:cluster/0");
     }
@@ -100,8 +104,8 @@ mod tests {
         [Group::named("us", ["redis://c"]), Group::named("eu", ["redis://b"])]
     }
 
-    /// A rolling deployment mixes versions. If one of these texts changes, the servers refuse the
-    /// new processes.
+    /// In a rolling deployment, old and new versions of the library share the servers. If one of
+    /// these strings changed, the servers would reject the new processes.
     #[test]
     fn fingerprints_never_change() {
         let one =

@@ -2,7 +2,8 @@
 
 use crate::config::server::{CheckedServer, Server};
 
-/// An odd number of independent servers that own a share of the keys.
+/// A set of servers that vote on the same keys. A group consists of an odd number of independent
+/// servers. With several groups, each key belongs to one of them.
 ///
 /// A list of servers converts to a group, but it is better to give each group a name:
 ///
@@ -20,10 +21,11 @@ use crate::config::server::{CheckedServer, Server};
 /// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 ///
-/// The name decides which keys the group owns, see [`RingScheme`](crate::config::RingScheme). A group
-/// without a name is named after the addresses of its servers. Its keys therefore move to other
-/// groups when a server is replaced. Adding a name moves keys too, so follow
-/// [Naming groups](crate::guide::resharding#naming-groups) if several groups are in use.
+/// The name decides which keys the group owns (see [`RingScheme`](crate::config::RingScheme)). An
+/// unnamed group is named after the addresses of its servers. Replacing a server then changes that
+/// name, and so moves keys between groups. Giving a name to an unnamed group moves keys too, so
+/// follow [Naming groups](crate::guide::resharding#naming-groups) if several groups are already in
+/// use.
 #[derive(Clone, Debug)]
 pub struct Group {
     name: String,
@@ -52,7 +54,7 @@ impl Group {
     }
 }
 
-/// A group with servers that were checked.
+/// A group whose servers have passed validation.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedGroup {
     name: String,
@@ -73,12 +75,12 @@ impl CheckedGroup {
         &self.servers
     }
 
-    /// The name, and the addresses of the servers.
+    /// Returns the name of the group and the addresses of its servers.
     pub(super) fn listed(&self) -> (&str, Vec<&str>) {
         (&self.name, self.servers.iter().map(CheckedServer::address).collect())
     }
 
-    /// Whether both groups have the same servers, in any order.
+    /// True if both groups have the same servers, in any order.
     pub(crate) fn has_servers_of(&self, other: &Self) -> bool {
         self.servers.len() == other.servers.len()
             && self.servers.iter().all(|server| other.has_server(server))

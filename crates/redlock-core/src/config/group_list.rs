@@ -3,8 +3,8 @@
 use crate::config::server::{Server, split_urls};
 use crate::config::{Group, text};
 
-/// The groups of a list such as `redis://a,redis://b,redis://c` or
-/// `eu=redis://eu-1;us=redis://us-1`.
+/// Parses a list such as `redis://a,redis://b,redis://c` or `eu=redis://eu-1;us=redis://us-1`.
+/// Semicolons separate groups, and commas separate the servers of a group.
 pub(super) fn groups_in(list: &str) -> Vec<Group> {
     text::bare(list).split(';').map(group).collect()
 }

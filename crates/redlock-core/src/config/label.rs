@@ -1,11 +1,11 @@
-//! The label of this process, which others see on the keys that it holds.
+//! The label of this process, which other processes see as the holder of its locks.
 
 use gethostname::gethostname;
 
 use crate::config::ConfigError;
 use crate::token::{MAX_LABEL_LEN, is_label};
 
-/// Checks that `label` can be part of a token.
+/// Checks that `label` can be embedded in a token, the value that is stored under a lock's key.
 pub(crate) fn check_label(label: &str) -> Result<(), ConfigError> {
     if is_label(label) {
         return Ok(());
@@ -32,7 +32,8 @@ pub(super) fn default_label() -> String {
     label_of_host(&host.to_string_lossy(), process)
 }
 
-/// Replaces characters that a label can't have, and shortens the host name.
+/// Returns the label `host/process`. Characters that are invalid in a label become `-`, and the
+/// host name is truncated so that the label fits into `MAX_LABEL_LEN`.
 fn label_of_host(host: &str, process: u32) -> String {
     let process = format!("/{process}");
     let host = host.chars().map(|c| if c.is_ascii_graphic() && c != ':' { c } else { '-' });

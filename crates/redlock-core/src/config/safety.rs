@@ -2,81 +2,89 @@
 
 /// The safety mode, which decides what happens to a server that may have forgotten locks.
 ///
-/// All processes that share locks should use the same mode. Both modes keep the token under the
-/// same key, so a lock in one mode excludes locks in the other mode, and locks of other Redlock
-/// clients.
+/// All processes that share locks should use the same mode. Both modes store a lock under the same
+/// Redis key, so a lock in one mode still excludes locks in the other mode, and locks of other
+/// Redlock clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Safety {
     /// The [default mode](crate::guide::default_mode). A server that lost its data may have
-    /// forgotten a lock that is still held, and could grant it a second time. So it does not vote
-    /// until all such locks have expired. This *quarantine* takes one
-    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). Every lock has a
-    /// [fencing token](crate::FencingToken).
+    /// forgotten a lock that is still held, and could grant it a second time. So the server does
+    /// not vote until all such locks have expired. This *quarantine*, which the Redlock algorithm
+    /// calls a delayed restart, lasts one [`max_ttl`](crate::config::ConfigBuilder::max_ttl). In
+    /// this mode, every lock also has a [fencing token](crate::FencingToken).
     ///
-    /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover
-    /// and failback. The same happens if the key `{redlock}:fence` is deleted, or if the server
-    /// [evicts](ServerCheck::Eviction) its first key. A server that is used for the first time
-    /// votes at once if it has run for one `max_ttl`. It still begins with a quarantine if it has
-    /// or had a replica, is behind Sentinel or in a cluster, or runs Redis 6.2. The guide has a
-    /// table of the [downtime](crate::guide::servers#downtime).
+    /// A server is put into quarantine after a restart, a flush, a restore from a backup, or a
+    /// failover and failback. The same happens if the key `{redlock}:fence` is deleted, or when the
+    /// server [evicts](ServerCheck::Eviction) a key for the first time.
+    ///
+    /// A server that is used for locks for the first time votes at once, provided that it has been
+    /// running for one `max_ttl`. But if it has or had a replica, is behind Sentinel or in a Redis
+    /// Cluster, or runs Redis 6.2, it begins with a quarantine regardless of its uptime. The guide
+    /// has a table of the [downtime](crate::guide::servers#downtime) after each event.
     ///
     /// Each server stores two extra keys under the key prefix, `{redlock}:node` and
     /// `{redlock}:fence`. Together they take less than 150 kilobytes, or a few megabytes on a
     /// server that has evicted keys.
     #[default]
     Guarded,
-    /// The published algorithm. A server that restarts without its data votes at once, and may
-    /// grant locks that are still held. There are no fencing tokens, and the servers store nothing
-    /// but the locks.
+    /// The plain mode, which is the Redlock algorithm as published. A server that restarts without
+    /// its data votes at once, and may grant locks that are still held. There are no fencing
+    /// tokens, and the servers store nothing but the locks.
     Plain,
 }
 
-/// A check of a server, which every new connection makes.
+/// A condition that is checked on every new connection to a server. A [`CheckPolicy`] decides what
+/// happens to a server that fails the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerCheck {
-    /// The server is a primary. A replica forgets writes when it next syncs.
+    /// The server is a primary. A replica would lose the locks written to it when it next syncs
+    /// with its primary.
     Role,
-    /// Each configured name leads to exactly one server, and no two names lead to the same server.
-    /// A server with two names would vote twice. With a name that leads to several servers,
+    /// Each configured address leads to exactly one server, and no two addresses lead to the same
+    /// server. A server with two addresses would vote twice. If an address led to several servers,
     /// processes could lock the same key on different servers.
     ///
-    /// To detect a name with several servers, the check compares the run ids of connections to that
-    /// address, which needs the permission to run `INFO`. It does not detect a load balancer that
-    /// always sends one process to the same server.
+    /// To detect an address that leads to several servers, the check compares the run ids that the
+    /// connections to that address report. That needs the permission to run `INFO`. The check does
+    /// not detect a load balancer that always sends one process to the same server.
     ///
-    /// A server can move from one name to another. It votes under the new name once the old name has
-    /// reached another server, and the old name's connections to it have ended.
+    /// A server can move from one configured address to another, for example after a DNS change. It
+    /// votes under its new address once the old address leads to another server, and all
+    /// connections that reached it through the old address have closed.
     Identity,
-    /// The server is not in cluster mode, unless its URL names a
-    /// [Redis Cluster](crate::config::Server#redis-cluster). The nodes of a cluster are not independent,
-    /// and a single node may lose the slot of the locks.
+    /// The server is not in cluster mode, unless it is configured with the URL of a
+    /// [Redis Cluster](crate::config::Server#redis-cluster). Cluster nodes can't be listed as
+    /// separate servers, because they are not independent, and the hash slot of the locks may move
+    /// away from any one node.
     Mode,
     /// The server can't evict a lock without the library noticing. A server can evict keys if it
     /// has a `maxmemory`, and a `maxmemory-policy` other than `noeviction`.
     ///
-    /// With [`Refuse`](CheckPolicy::Refuse), a server that can evict keys still votes in the
-    /// default mode, unless its `INFO` has no `evicted_keys`. Its first eviction begins one
-    /// quarantine, after which locks [outlast evictions](crate::guide::eviction). The log warns
-    /// when a server is 80% full. The plain mode can't detect evictions, so it refuses every server
-    /// that can evict keys.
+    /// With the default policy, [`Refuse`](CheckPolicy::Refuse), the result depends on the safety
+    /// mode. In the default mode, a server that can evict keys still votes, unless its `INFO` lacks
+    /// the `evicted_keys` counter that reveals evictions. Its first eviction begins one quarantine.
+    /// After that quarantine, the server keeps an [eviction-proof copy](crate::guide::eviction) of
+    /// each lock. The log warns when a server has used 80% of its memory limit. The plain mode
+    /// can't detect evictions, so it rejects every server that can evict keys.
     ///
     /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), this process ignores
-    /// the quarantine after an eviction, so an evicted lock can get a second holder. This process
-    /// can become that second holder even if the first holder has the default policy. Locks are
-    /// therefore safe from evictions only if all processes have the default policy.
+    /// the quarantine after an eviction. It can therefore acquire an evicted lock that another
+    /// process still holds, even if that holder uses `Refuse`. So locks are safe from evictions
+    /// only if all processes use `Refuse`.
     Eviction,
     /// The server is Redis 6.2 or later, or Valkey. The default mode can't work on older versions,
-    /// and refuses them unless the policy is [`Ignore`](CheckPolicy::Ignore). The plain mode is not
-    /// tested on them.
+    /// so it rejects an older server even with [`Warn`](CheckPolicy::Warn). Only
+    /// [`Ignore`](CheckPolicy::Ignore) turns the check off. The plain mode is not tested on older
+    /// versions.
     Version,
     /// The server writes an append-only file, so that a restart does not lose all locks.
     Persistence,
 }
 
 impl ServerCheck {
-    /// The field of a configuration file with the policy of this check.
+    /// Returns the name of the field that sets the policy of this check in a configuration file.
     pub(crate) const fn field(self) -> &'static str {
         match self {
             Self::Role => "checks.role",
@@ -93,7 +101,8 @@ impl ServerCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CheckPolicy {
-    /// The server does not vote. Errors and a warning in the log give the reason.
+    /// The server is rejected, and does not vote. Lock errors and a warning in the log give the
+    /// reason.
     Refuse,
     /// The server votes, and a warning is logged.
     Warn,

@@ -1,8 +1,11 @@
-//! Normalizes the string value of a setting, by the same rules for variables, files and URLs.
+//! Normalizes the string value of a setting, by the same rules for environment variables, files and
+//! URLs.
 //!
 //! A shell strips quotes and comments, and expands variables. `docker run --env-file` and many
-//! templates do not. If one process gets a setting through a shell and another gets it unprocessed,
-//! the two must still not lock different keys.
+//! templates do not. For example, the line `REDLOCK_KEY_PREFIX="shop:"` gives the prefix without
+//! quotes in a shell, and with quotes in Docker. Two processes that read this line in different
+//! ways must still lock the same keys. So quotes are stripped here, and a value with a comment or
+//! an unexpanded variable is rejected.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -49,8 +52,9 @@ impl Flaw {
         }
     }
 
-    /// The fix for a URL or a login. A variable there often stands for a password, which should not
-    /// be copied into a configuration file.
+    /// Returns the advice for a flaw in a server's URL or credentials. An unexpanded variable there
+    /// often stands for a password. So the advice is to use `password_file`, and not to copy the
+    /// password into a configuration file.
     pub(super) fn fix_in_server(self) -> &'static str {
         match self {
             Variable => {
@@ -62,7 +66,8 @@ impl Flaw {
     }
 }
 
-/// Returns the text without outer spaces, line ends, byte-order marks and one pair of quotes.
+/// Strips surrounding whitespace, byte-order marks and one pair of enclosing quotes. Unlike
+/// [`value`], it never fails.
 pub(super) fn bare(text: &str) -> &str {
     let text = trimmed(text);
     unquoted(text).map_or(text, |(_, inner)| trimmed(inner))
@@ -92,9 +97,9 @@ pub(super) fn value(text: &str) -> Result<&str, Flaw> {
     }
 }
 
-/// Whether the text has an unmistakable template placeholder: one that contains a space, as in
-/// `{{ prefix }}`, or names a field, as in `{{.Prefix}}`. Such a text is refused even if it is in
-/// single quotes, or was set in code.
+/// True if the text has an unmistakable template placeholder: one that contains a space, as in
+/// `{{ prefix }}`, or names a field, as in `{{.Prefix}}`, or is [`NO_VALUE`]. Such a key prefix is
+/// rejected even if it is in single quotes, or was set in code.
 pub(super) fn is_certainly_template(text: &str) -> bool {
     let is_certain = |inner: &str| inner.contains(char::is_whitespace) || inner.starts_with('.');
     text.contains(NO_VALUE) || placeholders(text).any(is_certain)
@@ -106,14 +111,15 @@ pub(super) fn secret(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }
 
-/// Whether the whole text is an unexpanded variable, `${NAME}` or `$(NAME)`. Such a text is never
-/// taken for a real password.
+/// True if the whole text is an unexpanded variable, `${NAME}` or `$(NAME)`. In a URL or a
+/// configuration file, such a text is rejected instead of being used as a password.
 pub(super) fn is_variable(text: &str) -> bool {
     let name = text.strip_prefix("${").and_then(|name| name.strip_suffix('}'));
     let name = name.or_else(|| text.strip_prefix("$(").and_then(|name| name.strip_suffix(')')));
     name.is_some_and(|name| !name.is_empty() && name.chars().all(is_of_name))
 }
 
+/// Parses a boolean such as `true`, `yes` or `off`, ignoring case.
 pub(super) fn flag(text: &str) -> Option<bool> {
     let is_in = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_in(&TRUE) { Some(true) } else { is_in(&FALSE).then_some(false) }
@@ -139,7 +145,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
     humantime::parse_duration(text).map_err(|_| "write a time with its unit, such as 10s or 500ms")
 }
 
-/// Parses a duration by the same rules as the settings, for the programs of this project.
+/// Parses a duration by the same rules as the settings, for the `redlock` CLI and the examples.
 ///
 /// # Errors
 ///
@@ -164,15 +170,16 @@ fn unquoted(text: &str) -> Option<(char, &str)> {
     })
 }
 
-/// Whether the text has a comment: a `#` after a space, or a `#` that stands alone at the start.
+/// True if the text has a comment: a `#` after whitespace, or a leading `#` that is followed by a
+/// space or by nothing.
 fn has_comment(text: &str) -> bool {
     text == "#"
         || text.starts_with("# ")
         || text.match_indices('#').any(|(at, _)| text[..at].ends_with(char::is_whitespace))
 }
 
-/// Whether the text has `${NAME}`, `$(NAME)` or `$NAME`. A lower-case `$name` counts only at the
-/// start of the text, because `a$b` may be a literal value.
+/// True if the text contains `${NAME}`, `$(NAME)` or `$NAME`. A lower-case `$name` counts only at
+/// the start of the text, because `a$b` may be a literal value.
 fn has_variable(text: &str) -> bool {
     text.match_indices('$').any(|(at, _)| {
         let rest = &text[at + 1..];
@@ -187,7 +194,7 @@ fn has_variable(text: &str) -> bool {
     })
 }
 
-/// Whether the text has one of the [`PLACEHOLDERS`], [`NO_VALUE`], `%NAME%` or `@NAME@`.
+/// True if the text contains one of the [`PLACEHOLDERS`], [`NO_VALUE`], `%NAME%` or `@NAME@`.
 fn has_placeholder(text: &str) -> bool {
     // Require more than two characters, so that percent-encoding such as `%C3%A4` is not taken for
     // a placeholder.
@@ -200,17 +207,18 @@ fn has_placeholder(text: &str) -> bool {
     text.contains(NO_VALUE) || placeholders(text).next().is_some() || has_name("%") || has_name("@")
 }
 
-/// The inner text of each placeholder.
+/// Returns the text between the delimiters of each placeholder.
 fn placeholders(text: &str) -> impl Iterator<Item = &str> {
     PLACEHOLDERS.into_iter().flat_map(move |marks| between(text, marks))
 }
 
-/// The text from each opening mark to the next closing one.
+/// Returns the text between each `begin` delimiter and the next `end` delimiter.
 fn between<'t>(text: &'t str, (begin, end): (&'t str, &'t str)) -> impl Iterator<Item = &'t str> {
     let inner = move |(at, _): (usize, &str)| Some(text[at + begin.len()..].split_once(end)?.0);
     text.match_indices(begin).filter_map(inner)
 }
 
+/// True if `c` can be part of the name of a variable.
 fn is_of_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }

@@ -1,4 +1,4 @@
-//! The times that follow from the TTL and the `server_deadline` of a configuration.
+//! The deadlines and waits that are derived from the `ttl` and `server_deadline` settings.
 //!
 //! | time | with the defaults | with `server_deadline` set to `d` |
 //! |---|---|---|
@@ -13,8 +13,9 @@
 //! | [`election_margin`](Timing::election_margin) | 50 ms | `d` |
 //! | [`full_queue_retry_after`](Timing::full_queue_retry_after) | 50 ms | `d` |
 //!
-//! A `server_deadline` that is set thus changes all of these times, even if it is set to the 500 ms
-//! that a server gets by default. The TTL of a single request changes none of them.
+//! Once the user sets `server_deadline`, all of these times follow the right column, even if the
+//! value is the 500 ms that a server gets by default. The TTL of a single request changes none of
+//! these times.
 
 use std::time::Duration;
 
@@ -23,20 +24,22 @@ const MIN_TTL_RESERVE: Duration = Duration::from_millis(5);
 const MAX_TTL_RESERVE: Duration = Duration::from_millis(50);
 
 /// The time that a nearby server has to answer by default. It allows for a lost packet, which TCP
-/// repeats after 200 ms at the earliest, and for the stall of a large Redis that begins to save its
-/// data.
+/// retransmits after 200 ms at the earliest, and for the stall of a large Redis that begins to save
+/// its data.
 const DEFAULT_ANSWER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The deadline for a connection to a nearby server.
+/// The lower bound of [`Timing::connect_deadline`], which suits a nearby server.
 const MIN_CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The deadline for a connection to a server that is far away.
+/// The upper bound of [`Timing::connect_deadline`], which suits a distant server. Only a
+/// `server_deadline` above this bound gives a connection more time.
 pub(crate) const MAX_CONNECT_DEADLINE: Duration = Duration::from_secs(4);
 
-/// The round trips that a new connection may need for TCP, TLS, the login and the server checks.
+/// The number of round trips that a new connection may need for TCP, TLS, authentication and the
+/// server checks.
 const ROUND_TRIPS_TO_OPEN: u32 = 8;
 
-/// Computes each time that follows from the TTL and the `server_deadline` of a configuration.
+/// Computes the deadlines and waits that are derived from the `ttl` and `server_deadline` settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     ttl_reserve: Duration,
@@ -54,12 +57,15 @@ impl Timing {
         Self { ttl_reserve, longest_answer_deadline }
     }
 
-    /// The part of a TTL that is set aside for one exchange with the servers. Each TTL has to be
-    /// longer than the clock drift plus two reserves, so that some validity is left after the
-    /// acquisition. By default, the reserve is a twentieth of the configured TTL, from 5 to 50 ms.
+    /// The part of a TTL that is set aside for one round trip to the servers. Each TTL has to be
+    /// longer than the clock drift plus twice this reserve, so that some validity is left after the
+    /// acquisition. By default, the reserve is a twentieth of the configured TTL, clamped to
+    /// between 5 ms and 50 ms. If the user has set `server_deadline`, the reserve equals that
+    /// setting.
     ///
-    /// Despite the name of [`Config::server_deadline`](super::Config::server_deadline), which
-    /// returns it, the reserve is not the time that a server has to answer.
+    /// The public getter [`Config::server_deadline`](super::Config::server_deadline) returns this
+    /// reserve. Despite the getter's name, the default reserve is not the time that a server has to
+    /// answer.
     pub(crate) fn ttl_reserve(self) -> Duration {
         self.ttl_reserve
     }
@@ -71,7 +77,7 @@ impl Timing {
 
     /// The longest time that a server has to answer. A server with a long round-trip time gets more
     /// time than a nearby one, up to this limit. By default the limit is an eighth of the TTL, so
-    /// that a failed renewal can be repeated within the lease.
+    /// that a failed renewal can be repeated before the lease expires.
     pub(crate) fn longest_answer_deadline(self) -> Duration {
         self.longest_answer_deadline
     }
@@ -89,7 +95,8 @@ impl Timing {
         if is_only_server { self.shortest_answer_deadline() } else { self.ttl_reserve }
     }
 
-    /// The deadline for a new connection, which covers TCP, TLS, the login and the server checks.
+    /// The deadline for a new connection, which covers TCP, TLS, authentication and the server
+    /// checks.
     pub(crate) fn connect_deadline(self) -> Duration {
         let round_trips = ROUND_TRIPS_TO_OPEN * self.ttl_reserve;
         let bounded = round_trips.clamp(MIN_CONNECT_DEADLINE, MAX_CONNECT_DEADLINE);
@@ -108,23 +115,24 @@ impl Timing {
         self.connect_deadline() + 2 * self.longest_answer_deadline
     }
 
-    /// How long a caller waits for the votes of a round if the runtime of the connections is
-    /// blocked, so that no other deadline fires. The limit leaves time for two attempts to connect,
-    /// and for the commands that are queued before those of the round.
+    /// How long a caller waits at most for the votes of a round (one command sent to all servers of
+    /// a group). This limit matters if the runtime that drives the connections is blocked, because
+    /// no other deadline fires then. It leaves time for two attempts to connect, and for the
+    /// commands that are queued ahead of the round's commands.
     pub(crate) fn round_limit(self) -> Duration {
         let queued_commands = (20 * self.ttl_reserve).max(4 * self.longest_answer_deadline);
         2 * self.connect_deadline() + queued_commands
     }
 
-    /// A leader that steps down pauses for the longest retry pause of the other candidates, plus
-    /// this margin. The margin lets the next attempts of the other candidates reach the servers
-    /// before the former leader tries again.
+    /// The extra time that a leader waits after it steps down. It first pauses for the longest
+    /// retry pause of the other candidates, and then for this margin. The margin lets the next
+    /// attempts of the other candidates reach the servers before the former leader tries again.
     pub(crate) fn election_margin(self) -> Duration {
         self.ttl_reserve
     }
 
-    /// The `retry_after` of a request that finds the wait queue of a key full, if the remaining
-    /// time of the key's holder is unknown.
+    /// The `retry_after` in the error of a request that is rejected because the key's wait queue is
+    /// full. It applies only if the remaining TTL of the current lock is unknown.
     pub(crate) fn full_queue_retry_after(self) -> Duration {
         self.ttl_reserve
     }
@@ -139,9 +147,9 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// The configured TTL and `server_deadline`. Then the reserve, the shortest and the longest
-    /// time to answer, the deadlines for a connection and for an attempt, and the limit of a round.
-    /// All are milliseconds.
+    /// Each row has the configured TTL, the configured `server_deadline`, and the expected times:
+    /// `ttl_reserve`, `shortest_answer_deadline`, `longest_answer_deadline`, `connect_deadline`,
+    /// `attempt_deadline` and `round_limit`. All values are in milliseconds.
     const TIMES: [(u64, Option<u64>, [u64; 6]); 15] = [
         (20, None, [5, 5, 5, 1_000, 1_010, 2_100]),
         (400, None, [20, 50, 50, 1_000, 1_100, 2_400]),

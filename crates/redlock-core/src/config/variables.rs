@@ -1,13 +1,13 @@
-//! The environment variables that errors about the servers name.
+//! The names of the environment variables that validation errors refer to.
 
-/// The environment variable of the servers.
+/// Lists the servers, or the groups of servers.
 pub(super) const SERVERS_VARIABLE: &str = "REDLOCK_SERVERS";
 
-/// The environment variable of the groups before a resharding.
+/// Lists the groups of the old configuration during a resharding.
 pub(super) const PREVIOUS_VARIABLE: &str = "REDLOCK_PREVIOUS";
 
-/// The environment variable of the epoch.
+/// Sets the `epoch`, the version number of the configuration.
 pub(super) const EPOCH_VARIABLE: &str = "REDLOCK_EPOCH";
 
-/// The variable with the prefix of all keys.
+/// Sets the prefix of all keys.
 pub(super) const KEY_PREFIX_VARIABLE: &str = "REDLOCK_KEY_PREFIX";

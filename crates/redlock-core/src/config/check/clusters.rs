@@ -1,21 +1,23 @@
-//! The checks of a configuration that has a Redis Cluster.
+//! Validates a configuration that contains a Redis Cluster.
 
 use crate::config::server::{DEFAULT_PREFIX, hash_tag, with_hash_tag};
 use crate::config::{ConfigBuilder, ConfigError, Group, Server};
 
 impl ConfigBuilder {
-    /// The chosen key prefix. On Redis Clusters, the empty one stands for `DEFAULT_PREFIX`.
+    /// Returns the key prefix to use. If the configured prefix is empty and all servers are Redis
+    /// Clusters, that is `DEFAULT_PREFIX`, because a cluster needs a hash tag.
     ///
-    /// The default prefix applies only if all servers are clusters. If there are other servers too,
-    /// the prefix would also rename the keys on those servers. A process that uses only those
-    /// servers would have no prefix, and could hold the same lock as this process.
+    /// If there are other servers beside the clusters, an empty prefix stays empty, because
+    /// `DEFAULT_PREFIX` would rename the keys on those servers too. A process that uses only those
+    /// servers would still have no prefix, and could hold the same lock as this process.
     pub(in crate::config) fn effective_key_prefix(&self) -> &str {
         let has_only_clusters = self.has_cluster() && self.all_servers().all(Server::is_cluster);
         let prefix = self.key_prefix.as_deref().unwrap_or_default();
         if prefix.is_empty() && has_only_clusters { DEFAULT_PREFIX } else { prefix }
     }
 
-    /// If a server is a Redis Cluster, refuses `durable` and a key prefix without a hash tag.
+    /// If a server is a Redis Cluster, rejects `durable`, and rejects a key prefix without a hash
+    /// tag.
     pub(in crate::config) fn check_cluster_settings(&self) -> Result<(), ConfigError> {
         if !self.has_cluster() {
             return Ok(());
@@ -51,11 +53,11 @@ impl ConfigBuilder {
     }
 }
 
-/// Refuses a group that has further servers beside a Redis Cluster.
+/// Rejects a group that contains a Redis Cluster together with any other server.
 ///
-/// If there are several groups, this also refuses a cluster's group that has no explicit name. The
-/// name decides which keys the group owns, and the default name would change whenever the seeds in
-/// the URL change.
+/// If there are several groups, this also rejects an unnamed group that contains a cluster. The
+/// name decides which keys the group owns, and the default name would change whenever the seed
+/// nodes in the URL change.
 pub(super) fn check_cluster_group(
     field: &str,
     group: &Group,

@@ -1,4 +1,5 @@
-//! The checks of servers and groups: an odd number of servers in each group, and no server twice.
+//! Validates the servers and groups. For example, each group needs an odd number of servers, and no
+//! server may be listed twice.
 
 use std::collections::HashMap;
 
@@ -8,14 +9,15 @@ use crate::config::{CheckedGroup, Config, ConfigError, Group, Safety, Server};
 
 const MAX_SERVERS: usize = 63;
 
-/// The source of the servers, which decides how errors name them.
+/// The method or environment variable that has supplied the servers. It decides the field name in
+/// errors, such as `cluster[0].servers[1]` or `REDLOCK_SERVERS[0][1]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::config) enum Source {
     Servers,
     Cluster,
     Previous,
     Environment,
-    /// The groups before a resharding, from the environment.
+    /// `REDLOCK_PREVIOUS`, which lists the old groups during a resharding.
     PreviousEnvironment,
     Memory,
 }
@@ -136,7 +138,8 @@ pub(in crate::config) fn check_previous(
     Ok(previous)
 }
 
-/// Checks that servers can tell the configuration before a resharding from the one after it.
+/// Checks that the configuration fingerprints before and after a resharding differ. Otherwise the
+/// servers could not tell old processes from new ones.
 pub(in crate::config) fn check_fingerprints(
     source: Source,
     config: &Config,
@@ -162,8 +165,9 @@ pub(in crate::config) fn check_fingerprints(
     Err(ConfigError::new(source.field(), "(the same groups)", fix))
 }
 
-/// With several servers, requires an address for each pool, so that all processes identify the
-/// servers in the same way.
+/// If there are several servers, rejects a `bb8-redis` pool that was given without an address. All
+/// processes have to identify the servers by the same addresses, and a pool does not reveal its
+/// own.
 #[cfg(feature = "bb8-redis")]
 pub(in crate::config) fn check_pools(
     groups: &[Group],
@@ -209,7 +213,7 @@ fn check_name(name: &str, group: String, seen: &mut FirstSeen) -> Result<(), Con
     Err(ConfigError::new(field, name.escape_debug(), fix))
 }
 
-/// Refuses a group that has further servers beside a server whose address comes from Sentinels.
+/// Rejects a group that contains a server behind Sentinels together with any other server.
 fn check_is_alone(field: &str, servers: &[Server]) -> Result<(), ConfigError> {
     match servers.iter().find(|server| server.is_found_by_sentinels()) {
         Some(server) if servers.len() > 1 => {

@@ -71,19 +71,22 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Refuses servers without a key prefix. No default is safe: without a prefix a cache can delete
-    /// the keys, and under any other a process does not exclude those that have none.
+    /// Rejects a configuration that has servers but does not set `key_prefix`. No default would be
+    /// safe. With an empty prefix, a cache on the same server can delete the lock keys. With any
+    /// other default, this process would not exclude running processes that use no prefix.
     pub(super) fn check_prefix_is_chosen(&self) -> Result<(), ConfigError> {
         if self.key_prefix.is_some() || self.source == Source::Memory {
             return Ok(());
         }
-        // For settings from variables, never advise a call in code. It would override the variable
-        // in a deployment that has a prefix.
+        // If the settings come from environment variables, advise setting the variable, and never a
+        // call of `key_prefix`. Such a call would override the variable in every deployment that
+        // already sets a prefix.
         let (field, value, no_prefix) = match self.source {
             Source::Environment => (
                 KEY_PREFIX_VARIABLE,
                 "(empty or not set)",
-                // In words, because `main` prints each quote of an error with a backslash.
+                // Describe the quotes in words. If `main` returns this error, it is printed with
+                // `Debug`, which puts a backslash before each quote.
                 "two quote characters as the value (in a shell: two double quotes inside of single quotes)",
             ),
             _ => ("key_prefix", "(not set)", "\"\""),
@@ -97,10 +100,10 @@ impl ConfigBuilder {
         Err(ConfigError::new(field, value, fix))
     }
 
-    /// Refuses `durable` for servers behind Sentinels, because `durable` skips the quarantine after
-    /// a restart. A promoted replica can lack locks. If it restarts before any process has
-    /// connected to it, the quarantine after the restart is the only thing that protects those
-    /// locks.
+    /// Rejects `durable` for servers behind Sentinels, because `durable` skips the quarantine after
+    /// a restart. A promoted replica can lack locks that are still held. If that replica restarts
+    /// before any process has connected to it, only the quarantine after the restart keeps it from
+    /// granting those locks again.
     fn check_durable(&self) -> Result<(), ConfigError> {
         let mut servers = self.groups.iter().chain(&self.previous).flat_map(Group::servers);
         if self.settings.durable && servers.any(Server::is_found_by_sentinels) {
@@ -137,8 +140,9 @@ impl ConfigBuilder {
     }
 }
 
-/// Returns the TTL in whole milliseconds, if it is longer than the clock drift plus twice the
-/// [reserve](Timing::ttl_reserve). `reserve_of` returns the reserve that would apply to a TTL.
+/// Returns `ttl` rounded down to whole milliseconds. Fails if it is above a year, or is not longer
+/// than the clock drift plus twice the [reserve](Timing::ttl_reserve) for a round trip to the
+/// servers. `reserve_of` returns the reserve that would apply to a given TTL.
 pub(super) fn usable_ttl(
     ttl: Duration,
     drift: Drift,
@@ -171,6 +175,7 @@ pub(super) fn usable_ttl(
     ))
 }
 
+/// True if some of `ttl` is left after subtracting the clock drift and twice the `reserve`.
 fn leaves_validity(ttl: Duration, drift: Drift, reserve: Duration) -> bool {
     ttl > drift.of(ttl).saturating_add(reserve.saturating_mul(2))
 }
@@ -181,8 +186,8 @@ fn shortest_ttl(
     drift: Drift,
     reserve_of: impl Fn(Duration) -> Duration,
 ) -> Option<Duration> {
-    // Solve `ttl = drift(ttl) + reserves`. Repeat that, because the default reserve grows with the
-    // TTL.
+    // Solve `ttl = drift(ttl) + 2 * reserve` for `ttl`. This needs a loop, because the default
+    // reserve grows with the TTL, so the solution may need a larger reserve than was assumed.
     while !leaves_validity(ttl, drift, reserve_of(ttl)) {
         let fixed = drift.fixed().saturating_add(reserve_of(ttl).saturating_mul(2));
         let solution =
@@ -195,7 +200,8 @@ fn shortest_ttl(
     Some(ttl)
 }
 
-/// Returns a change of another setting that makes this TTL usable, if there is one.
+/// Returns advice on which setting other than `ttl` to change so that this TTL becomes usable.
+/// Returns `None` if there is no such advice.
 fn other_fix(ttl: Duration, drift: Drift, reserve: Duration) -> Option<String> {
     if leaves_validity(ttl, Drift { max_skew: MILLISECOND, ..drift }, reserve) {
         return Some("a smaller max_clock_skew, which is subtracted four times".into());
@@ -203,8 +209,9 @@ fn other_fix(ttl: Duration, drift: Drift, reserve: Duration) -> Option<String> {
     if drift.factor > 0.5 {
         return Some("a smaller drift_factor".into());
     }
-    // The advice names a value, because the default `server_deadline` is much longer than its
-    // reserve.
+    // Advise a concrete value, and not just "a shorter deadline". By default a server has 500 ms to
+    // answer, but the reserve is only 50 ms. A deadline that the user sets becomes the reserve, so
+    // 200 ms, for example, would make the problem worse.
     let deadline = whole_millis(drift.validity_of(ttl).saturating_sub(MILLISECOND) / 2);
     if deadline.is_zero() {
         return None;
@@ -242,7 +249,8 @@ fn check_server_deadline(deadline: Duration, ttl: Duration) -> Result<(), Config
     Ok(())
 }
 
-/// Checks the number of holders that may share a key.
+/// Checks that the number of holders that may share a key (the readers of a read-write lock, or the
+/// permits of a semaphore) is from 1 to `MAX_HOLDERS`.
 pub(crate) fn check_holders(field: &str, holders: u32) -> Result<(), ConfigError> {
     if (1..=MAX_HOLDERS).contains(&holders) {
         return Ok(());
@@ -276,8 +284,8 @@ fn check_key_prefix(prefix: &str) -> Result<(), ConfigError> {
         return error(format!("{len} bytes"), fix);
     }
     if prefix.trim() != prefix || prefix.contains(char::is_control) {
-        // Refuse stray spaces and control characters, because templates and files of variables
-        // often add a line break to a value.
+        // Reject stray spaces and control characters, because templates and env files often add a
+        // line break to a value.
         let fix = "the prefix begins or ends with a space, or contains a line break or another control character, \
             so processes without that character would lock other keys: remove it";
         return error(format!("\"{}\"", prefix.escape_debug()), fix.into());
@@ -350,7 +358,7 @@ pub(super) mod tests {
         assert!(one().ttl(millis(13)).build().is_ok());
     }
 
-    /// Returns the number of milliseconds that follows these words in the error.
+    /// Returns the duration that follows `words` in the advice of `error`.
     fn advised(error: &ConfigError, words: &str) -> Duration {
         let (_, advice) = error.fix().split_once(words).unwrap();
         let (number, _) = advice.split_once("ms").unwrap();

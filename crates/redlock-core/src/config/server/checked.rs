@@ -9,7 +9,7 @@ use crate::config::server::ServerPool;
 use crate::config::server::file::read_password;
 use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Tls};
 
-/// A server whose settings were checked. No connection was made.
+/// A server whose settings have passed validation. Validation does not connect to the server.
 #[derive(Clone)]
 pub(crate) struct CheckedServer {
     pub(super) address: String,
@@ -23,31 +23,33 @@ pub(crate) struct CheckedServer {
     pub(crate) database: u32,
     /// Set if the endpoint uses TLS.
     pub(crate) tls: Option<Arc<Tls>>,
-    /// The Sentinels that name this server's primary. Empty if it does not use Sentinels.
+    /// The Sentinels that report the address of this server's primary. Empty if the server does not
+    /// use Sentinels.
     pub(crate) sentinels: Arc<[Self]>,
     /// The hash slot of the keys. Only used for a Redis Cluster.
     pub(crate) slot: u16,
-    /// Identifies this server and its clones by pointer. If the server is a cluster, all its clones
-    /// therefore share one `SharedCheck`.
+    /// Identifies this server and its clones by pointer. If the server is a Redis Cluster, all its
+    /// clones therefore share one `SharedCheck`, which keeps track of the owner of `slot`.
     pub(crate) identity: Arc<()>,
-    /// If this server is a node of a cluster, the seeds of that cluster. They are kept because the
-    /// node's certificate may have the name of a seed.
+    /// If this server is a cluster node, the seeds of its cluster. They are kept because the node's
+    /// TLS certificate may be issued for the host name of a seed, and not for the node's IP
+    /// address.
     pub(crate) seeds_of_cluster: Arc<[NodeAddress]>,
     /// The application's connection pool, if the connections come from a pool. A pool has its own
-    /// address, login and TLS setup.
+    /// address, credentials and TLS setup.
     #[cfg(feature = "bb8-redis")]
     pub(crate) pool: Option<ServerPool>,
 }
 
 impl CheckedServer {
-    /// `host:port/database`, `unix:/path/database`, `name/database` or `cluster:host:port/0`, for
-    /// reports.
+    /// Returns the address as errors and logs show it: `host:port/database`, `unix:/path/database`,
+    /// `name/database` for a primary behind Sentinels, or `cluster:host:port/0`.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// The name to pass to the resolver. Restores the final dot if the user wrote one, because it
-    /// turns the search domains off.
+    /// Returns the host name to pass to the DNS resolver. If the user wrote the name with a final
+    /// dot, the dot is restored, because it makes the resolver skip its search domains.
     pub(crate) fn name_to_look_up(&self, host: &str) -> String {
         if self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
             format!("{host}.")
@@ -56,8 +58,9 @@ impl CheckedServer {
         }
     }
 
-    /// The address for the fingerprint of the configuration, which servers store. It differs from
-    /// `address` only for a pool without an address: `pool:0/0` instead of "the Redis pool".
+    /// Returns the address for the configuration fingerprint, which the servers store. It differs
+    /// from `address` only for a pool without an address, where it is `pool:0/0` instead of "the
+    /// Redis pool".
     pub(in crate::config) fn stored_address(&self) -> String {
         #[cfg(feature = "bb8-redis")]
         if let (Some(pool), Endpoint::Tcp { host, port, .. }) = (&self.pool, &self.endpoint)
@@ -68,7 +71,7 @@ impl CheckedServer {
         self.address.clone()
     }
 
-    /// Whether the pool of an application makes its connections.
+    /// True if the connections to this server come from the application's `bb8-redis` pool.
     #[cfg_attr(
         not(feature = "bb8-redis"),
         allow(clippy::unused_self, reason = "only pools differ")
@@ -80,8 +83,8 @@ impl CheckedServer {
         }
     }
 
-    /// The database that has the locks. For a pool, it is known only after the pool has made a
-    /// connection.
+    /// Returns the number of the database that stores the locks. For a pool, the number is known
+    /// only after the pool has made a connection.
     pub(crate) fn database_in_use(&self) -> u32 {
         #[cfg(feature = "bb8-redis")]
         if let Some(pool) = &self.pool {
@@ -90,19 +93,21 @@ impl CheckedServer {
         self.database
     }
 
-    /// Whether the server has a user name, a password, a password file or a credentials provider.
+    /// True if the server is configured with a user name, a password, a password file or a
+    /// credentials provider.
     pub(crate) fn has_login(&self) -> bool {
         self.username.is_some() || !matches!(self.password, Password::Fixed(None))
     }
 
-    /// Whether the connections to this server can receive push messages. Connections from a pool
+    /// True if the connections to this server can receive push messages. Connections from a pool
     /// can't.
     pub(crate) fn gets_notifications(&self) -> bool {
         !self.has_pool()
     }
 
-    /// Whether `self` and `other` are the same database of one server. Two primaries with the same
-    /// name are the same only if they share a Sentinel, and two clusters if they share a seed.
+    /// True if `self` and `other` are the same database of the same server. Two primaries behind
+    /// Sentinels are the same only if they have the same name and also share a Sentinel. Two Redis
+    /// Clusters are the same if they share a seed.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         if self.is_cluster() {
             return self.endpoint.seeds().iter().any(|seed| other.endpoint.seeds().contains(seed));
@@ -115,7 +120,7 @@ impl CheckedServer {
     }
 
     /// Returns a copy of this server with a fixed address: the address that its Sentinels have
-    /// named, or the address of one node of its cluster.
+    /// reported, or the address of one node of its cluster.
     pub(crate) fn located_at(&self, host: String, port: u16) -> Self {
         let endpoint = Endpoint::Tcp { host, port, tls: self.tls.is_some() };
         let seeds_of_cluster = self.endpoint.seeds().into();
@@ -128,12 +133,13 @@ impl CheckedServer {
     }
 
     /// Returns a copy of this cluster that uses another hash slot. The copy gets a new `identity`,
-    /// so that the owner of its slot is checked separately.
+    /// so that the owner of that hash slot is checked separately.
     pub(crate) fn at_slot(&self, slot: u16) -> Self {
         Self { slot, identity: Arc::default(), ..self.clone() }
     }
 
-    /// Drops the database number from the address in reports, because a Sentinel has no databases.
+    /// Removes the database number from the address that errors and logs show, because a Sentinel
+    /// has no databases.
     pub(super) fn into_sentinel(self, server: &Server) -> Self {
         Self { address: server.identity(), ..self }
     }
@@ -180,7 +186,7 @@ impl Server {
         };
         if let Password::File(path) = &self.password {
             // A relative path may really be the password, which the user entered here by mistake.
-            // Refuse such a path now, because an error of `read_password` would print it.
+            // Reject such a path before `read_password`, whose error would print it.
             if path.is_relative() {
                 let fix = "password_file needs an absolute path, such as /run/secrets/redis";
                 return Err(error(fix.into()));

@@ -1,4 +1,5 @@
-//! A Redis Cluster as one server: its seeds, and the slot that has all keys.
+//! A Redis Cluster as one server: its seeds (the cluster nodes listed in its URL), and the hash
+//! slot that contains all lock keys.
 
 use std::fmt;
 
@@ -6,10 +7,10 @@ use crc::{CRC_16_XMODEM, Crc};
 
 use crate::config::server::{CheckedServer, Endpoint, Server};
 
-/// The key prefix of a configuration that has only clusters, and chooses the empty one.
+/// The key prefix that replaces an empty prefix if all servers are Redis Clusters.
 pub(in crate::config) const DEFAULT_PREFIX: &str = "{locks}:";
 
-/// The number of slots of every cluster.
+/// The number of hash slots in every Redis Cluster.
 const SLOTS: u16 = 16_384;
 
 /// The address of a node of a cluster.
@@ -57,9 +58,9 @@ impl CheckedServer {
     }
 }
 
-/// The part of a key prefix that decides the slot of every key with this prefix: the text between
-/// the first `{` and the next `}`. `None` if there is none or if it is empty, because a cluster
-/// then hashes the whole key.
+/// Returns the hash tag of a key prefix: the text between the first `{` and the next `}`. The tag
+/// decides the hash slot of every key with this prefix. Returns `None` if the tag is missing or
+/// empty, because a cluster then hashes the whole key.
 pub(crate) fn hash_tag(key_prefix: &[u8]) -> Option<&[u8]> {
     let begin = key_prefix.iter().position(|byte| *byte == b'{')?;
     let rest = key_prefix.get(begin + 1..)?;
@@ -67,8 +68,8 @@ pub(crate) fn hash_tag(key_prefix: &[u8]) -> Option<&[u8]> {
     (!tag.is_empty()).then_some(tag)
 }
 
-/// Turns a prefix without a hash tag into a prefix with one, which errors recommend to the user.
-/// The result has no character that needs quotes in a shell.
+/// Returns a prefix with a hash tag that an error can recommend in place of `key_prefix`, such as
+/// `{app}:` for `app:`. The result has no character that needs quotes in a shell.
 pub(crate) fn with_hash_tag(key_prefix: &str) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || ":-_./".contains(character);
     let name = key_prefix.replace(|character: char| !is_plain(character), "");
@@ -79,7 +80,8 @@ pub(crate) fn with_hash_tag(key_prefix: &str) -> String {
     }
 }
 
-/// The slot of a hash tag, by the CRC16 (XMODEM) of the cluster specification.
+/// Computes the hash slot of a hash tag, with the CRC16 (XMODEM) of the Redis Cluster
+/// specification.
 fn slot_of(tag: &[u8]) -> u16 {
     const CRC16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     CRC16.checksum(tag) % SLOTS

@@ -14,11 +14,11 @@ use crate::config::server::{Password, Server, non_empty};
 use crate::config::text;
 use crate::panic::caught;
 
-/// The deadline for one call of a provider.
+/// The timeout for one call of the application's credentials provider.
 const PROVIDER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A password or token for a server, from a [provider](Server::credentials). `Debug` shows neither
-/// the password nor the user.
+/// A password or token for a server, as returned by a [credentials provider](Server::credentials).
+/// `Debug` shows neither the password nor the user name.
 ///
 /// ```
 /// use std::time::Duration;
@@ -54,11 +54,13 @@ impl Credentials {
         self
     }
 
-    /// Sets how long the server accepts the credentials from now on. Open connections log in again
-    /// with new credentials when three quarters of this time have passed. A time below one second
-    /// counts as one second.
+    /// Sets how long the credentials remain valid, counted from now.
     ///
-    /// Default: unlimited. Open connections keep their login.
+    /// When three quarters of this time have passed, each open connection calls the provider and
+    /// authenticates again. For example, with 20 minutes, that happens after 15 minutes. A time
+    /// below one second counts as one second.
+    ///
+    /// Default: the credentials don't expire, and open connections never authenticate again.
     #[must_use]
     pub fn expires_in(mut self, time: Duration) -> Self {
         self.expires_in = Some(time);
@@ -73,9 +75,9 @@ impl fmt::Debug for Credentials {
 }
 
 impl Server {
-    /// Sets a provider of credentials, which is called for each new connection. Passwords that are
-    /// rotated and tokens that expire then work without a restart. Replaces [`auth`](Self::auth)
-    /// and [`password_file`](Self::password_file).
+    /// Sets an async function that provides the credentials, and is called for each new connection.
+    /// Rotated passwords and expiring tokens then work without a restart. This replaces an earlier
+    /// call of [`auth`](Self::auth) or [`password_file`](Self::password_file).
     ///
     /// ```
     /// use std::time::Duration;
@@ -97,15 +99,18 @@ impl Server {
     /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
     ///
-    /// - Each call may take up to 5 s. It runs on the task of a connection, so it must not block
-    ///   the thread. While the application's runtime shuts down, the call may run on another
-    ///   runtime, which sends the last releases.
-    /// - If a call fails, the server does not vote, and the next attempt to connect calls the
-    ///   provider again. An open connection keeps its login and tries again.
-    /// - Calls may overlap and repeat within a second. A provider that asks a rate-limited service
-    ///   should cache the credentials, and subtract their age from `expires_in`.
-    /// - The message of an error that the provider returns appears in the errors of locks and in
-    ///   logs, so it must not contain a secret. The message of a panic does not appear.
+    /// - A call times out after 5 s. It runs on the task of a connection, so it must not block the
+    ///   thread. While the application's runtime shuts down, the call may run on another runtime,
+    ///   which the library uses to release the last locks.
+    /// - If the call for a new connection fails, the server does not vote, and the next attempt to
+    ///   connect calls the provider again. If the call for an open connection fails, that
+    ///   connection keeps its old credentials, and calls the provider again later.
+    /// - Calls may overlap, and may repeat within a second. A provider that asks a rate-limited
+    ///   service should cache the credentials, and subtract their age from
+    ///   [`expires_in`](Credentials::expires_in).
+    /// - If the provider returns an error, its message appears in lock errors and in logs, so it
+    ///   must not contain a secret. If the provider panics, the library does not repeat the panic
+    ///   message there.
     ///
     /// Default: none.
     #[must_use]
@@ -144,8 +149,8 @@ impl Provider {
         match timeout(PROVIDER_DEADLINE, answer).await {
             Ok(Ok(Ok(credentials))) => Ok(credentials),
             Ok(Ok(Err(error))) => Err(format!("the credentials provider failed: {error}")),
-            // Don't repeat the panic message. It may contain a secret, because `unwrap` prints the
-            // error.
+            // Leave the panic message out. It may contain a secret, because `unwrap` puts the
+            // provider's error into that message.
             Ok(Err(_)) => Err("the credentials provider panicked".into()),
             Err(_) => {
                 Err(format!("the credentials provider did not answer within {PROVIDER_DEADLINE:?}"))
@@ -153,7 +158,7 @@ impl Provider {
         }
     }
 
-    /// Whether any call of the provider has not returned yet.
+    /// True while at least one call of the provider has not returned yet.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }

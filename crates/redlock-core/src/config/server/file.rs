@@ -1,6 +1,6 @@
-//! Files with passwords, certificates and keys.
+//! Reads files with passwords, certificates and keys.
 //!
-//! No error repeats the content of a file.
+//! Errors never quote the content of a file, because it may be secret.
 
 use std::fs::File;
 use std::io::Read;
@@ -19,12 +19,13 @@ const MAX_SIZE: u64 = 1 << 20;
 /// a thread of tokio's blocking pool, which the application needs too.
 static READS: Semaphore = Semaphore::const_new(8);
 
-/// Reads the whole file, in UTF-8 and without a byte-order mark. The error names the path.
+/// Reads the whole file, and converts it with [`in_utf8`]. The error names the path.
 pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_SIZE + 1).read_to_end(&mut content));
     match read {
-        // A URL may have a password, so the error does not repeat it.
+        // The user has given a URL instead of a path. Leave it out of the error, because it may
+        // contain a password.
         Err(_) if path.to_string_lossy().contains("://") => {
             Err("a URL can't be read: write the path of a file".to_owned())
         }
@@ -41,9 +42,12 @@ pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Removes the byte-order mark, with which editors on Windows begin a file. The mark would become a
-/// part of the password, or hide the first certificate. Also converts UTF-16, which PowerShell
-/// writes. Other bytes stay as they are, for the reader of the file to refuse.
+/// Converts the content of a file to UTF-8 without a byte-order mark.
+///
+/// Editors on Windows begin a file with a byte-order mark, which would become a part of the
+/// password, or hide the first certificate. PowerShell writes UTF-16, which is recognized by its
+/// byte-order mark. Any other content is returned unchanged, so the caller still has to reject
+/// invalid UTF-8.
 #[must_use]
 pub fn in_utf8(content: Vec<u8>) -> Vec<u8> {
     let text = match &*content {
@@ -55,7 +59,7 @@ pub fn in_utf8(content: Vec<u8>) -> Vec<u8> {
     text.map_or(content, String::into_bytes)
 }
 
-/// Reads a password, which ends with the first line.
+/// Reads the password from the first line of the file.
 pub(super) fn read_password(path: &Path) -> Result<Arc<str>, String> {
     let content = read(path)?;
     let lines = std::str::from_utf8(&content)

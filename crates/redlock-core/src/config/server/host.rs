@@ -1,10 +1,11 @@
-//! The spelling of host names and IP addresses.
+//! Validates and normalizes host names and IP addresses.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Returns the host in its canonical form: names in lower case and without the final dot, addresses
-/// without brackets. Otherwise two spellings of one server would count as two servers.
+/// Returns the host in its canonical form: a host name in lower case and without the final dot, or
+/// an IP address without brackets. Without this normalization, two spellings of one server would
+/// count as two servers.
 pub(super) fn checked_host(host: &str) -> Result<String, String> {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if let Ok(address) = bare.parse::<Ipv6Addr>().map(IpAddr::V6).or_else(|_| host.parse()) {
@@ -37,8 +38,9 @@ pub(super) fn checked_host(host: &str) -> Result<String, String> {
     Ok(name)
 }
 
-/// Whether a resolver would read `name` as a 32-bit IP address, as it reads `17000` as
-/// `0.0.66.104`. A number beyond 32 bits is a valid host name, such as the id of a container.
+/// True if a resolver would read `name` as a 32-bit IP address. For example, it reads `17000` as
+/// `0.0.66.104`. A number that does not fit into 32 bits is a valid host name, such as the id of a
+/// container.
 fn is_number(name: &str) -> bool {
     let (digits, radix) = match name.strip_prefix("0x") {
         Some(digits) => (digits, 16),
@@ -47,7 +49,8 @@ fn is_number(name: &str) -> bool {
     u32::from_str_radix(digits, radix).is_ok()
 }
 
-/// Returns the names that are written with a final dot, in lower case and without the dot.
+/// Returns those of `hosts` that are written with a final dot, in lower case and without the dot. A
+/// DNS lookup adds the dot to these host names again.
 ///
 /// `localhost` is left out, because it comes from `/etc/hosts`, where a name with a final dot
 /// matches no line.
@@ -86,7 +89,7 @@ mod tests {
 
     #[test]
     fn addresses_and_names_with_digits_are_hosts() {
-        // The last two are ids of containers.
+        // The last two hosts are ids of Docker containers.
         for host in [
             "10.0.0.1",
             "127.1",

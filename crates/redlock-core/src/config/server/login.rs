@@ -1,4 +1,4 @@
-//! The login of a connection, and its source.
+//! The credentials with which a connection authenticates, and where they come from.
 
 use std::fmt;
 use std::path::Path;
@@ -15,10 +15,10 @@ use crate::config::server::file::{in_background, read_password};
 const FILE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Credentials count as valid for at least this time. With a shorter lifetime, connections would
-/// keep logging in again without a pause.
+/// authenticate again and again without a pause.
 const MIN_LIFE: Duration = Duration::from_secs(1);
 
-/// The shortest pause after a failed attempt to renew a login.
+/// The shortest pause before a connection retries a failed renewal of its credentials.
 const MIN_RETRY: Duration = Duration::from_millis(100);
 
 /// The source of the password of a server.
@@ -44,12 +44,12 @@ impl fmt::Debug for Password {
     }
 }
 
-/// The user and the password for one connection.
+/// The user name and the password with which one connection authenticates.
 #[derive(Clone)]
 pub(crate) struct Login {
     pub(crate) username: Option<Arc<str>>,
     pub(crate) password: Arc<str>,
-    /// When the connection has to log in again, or `None` if the login does not expire.
+    /// When the connection has to authenticate again, or `None` if the credentials do not expire.
     pub(crate) renewal: Option<RenewalTime>,
 }
 
@@ -59,12 +59,13 @@ impl Login {
     }
 }
 
-/// When a connection needs another login.
+/// When a connection has to authenticate again, because its credentials are about to expire.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalTime {
     pub(crate) at: Instant,
-    /// The pause after a renewal that failed. About ten retries fit into the last quarter of the
-    /// credentials' lifetime.
+    /// The pause before a failed renewal of the credentials is retried. It is a fortieth of their
+    /// lifetime, but at least `MIN_RETRY`. The first renewal is due after three quarters of the
+    /// lifetime, so about ten retries fit in before the credentials expire.
     pub(crate) retry: Duration,
 }
 
@@ -79,8 +80,8 @@ impl RenewalTime {
 }
 
 impl CheckedServer {
-    /// Returns the login for a new connection, or `None` if the server needs none. The error is a
-    /// message for the operator, and contains no secret.
+    /// Returns the credentials for a new connection, or `None` if the server needs none. The error
+    /// is a message for the operator, and contains no secret.
     pub(crate) async fn login(&self) -> Result<Option<Login>, String> {
         let username = self.username.clone();
         let login = match &self.password {
@@ -109,24 +110,26 @@ impl CheckedServer {
         Ok(Some(login))
     }
 
-    /// Whether a credentials provider was called and has not answered yet.
+    /// True if a credentials provider was called and has not answered yet.
     pub(crate) fn waits_for_credentials(&self) -> bool {
         matches!(&self.password, Password::Provided(provider) if provider.is_waiting())
     }
 
-    /// Whether the next connection may have another password.
+    /// True if the password comes from a file or a provider, so that the next connection may get a
+    /// different one.
     pub(crate) const fn has_rotating_login(&self) -> bool {
         matches!(self.password, Password::File(_) | Password::Provided(_))
     }
 
-    /// Returns advice on how to correct a login that the server refused.
+    /// Returns advice on how to correct credentials that the server has rejected.
     pub(crate) fn login_fix(&self) -> String {
         match &self.password {
             _ if self.has_pool() => {
                 "set the username and the password in the pool, and not on its `Server`".into()
             }
-            // The hint is the same for each password, so that it reveals nothing about a real one
-            // that looks like a variable.
+            // Mention unexpanded variables for every password. If the hint appeared only for
+            // passwords that look like a variable, it would reveal something about a real password
+            // of that form.
             Password::Fixed(Some(_)) => {
                 "check username and password; variables and templates are not expanded".into()
             }

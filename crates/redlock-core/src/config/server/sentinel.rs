@@ -8,20 +8,20 @@ use crate::config::server::{CheckedServer, Endpoint, Fault, Server};
 /// The port of a Sentinel whose URL has none.
 const SENTINEL_PORT: u16 = 26379;
 
-/// For how long a process may use its connection to a primary, counted from the last time that a
-/// majority of the Sentinels confirmed the primary's address.
+/// How long a process may keep using its connection to a primary after a majority of the Sentinels
+/// (or of a Redis Cluster's primaries) last confirmed that primary's address.
 ///
-/// The quarantine of a new primary begins when the first process uses it. Other processes may keep
-/// using the previous primary for up to `LEAVING_TIME`, so `Config::quarantine` is longer by that
-/// time.
+/// After a failover, the quarantine of the new primary begins when the first process uses it. Other
+/// processes may keep acquiring locks on the previous primary for up to `LEAVING_TIME`, so
+/// `Config::quarantine` is longer by that time.
 pub(crate) const LEAVING_TIME: Duration = Duration::from_secs(3);
 
 const NAME_FIX: &str = "it is not the name of a primary: write the name that follows `sentinel monitor` in the \
                         configuration of the Sentinels, such as mymaster";
 
 impl Server {
-    /// Creates a server whose address comes from Sentinels: the current primary that they monitor
-    /// under this name.
+    /// Creates a server whose address comes from Redis Sentinel. The server is whichever primary
+    /// the `sentinels` currently monitor under the name `primary`.
     ///
     /// ```
     /// use redlock_core::config::Server;
@@ -34,16 +34,18 @@ impl Server {
     /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
     ///
-    /// The other methods of [`Server`] set the login, the database and TLS of the primary. The
-    /// login and TLS of each Sentinel are in its URL, and its port is 26379 by default. Name all
-    /// Sentinels, and the same ones in all processes.
+    /// The other methods of [`Server`] set the credentials, the database and the TLS settings of
+    /// the primary. Each Sentinel takes its credentials and TLS settings from its own URL, and its
+    /// port is 26379 by default. List all Sentinels, and list the same ones in all processes.
     ///
     /// Each new connection asks the Sentinels for the address of the primary, and open connections
     /// ask again once a second. A majority of the Sentinels has to agree. [The guide][guide]
     /// describes a failover.
     ///
-    /// The server must be the only one in its group, because a replica is not independent of its
-    /// primary. [`build`](crate::config::ConfigBuilder::build) returns an error otherwise.
+    /// This server must be the only one in its group. A group of several servers needs independent
+    /// ones, but a failover replaces this server with a replica, which is not independent of its
+    /// primary. If the group has further servers, [`build`](crate::config::ConfigBuilder::build)
+    /// returns an error.
     ///
     /// [guide]: crate::guide::failovers#sentinel
     #[must_use]
@@ -68,8 +70,9 @@ impl Server {
     }
 
     /// Returns the strings that identify the server. Two servers are the same if they have one of
-    /// these strings in common. The name of a primary alone is not enough, because it is only
-    /// unique among the primaries of the same Sentinels.
+    /// these strings in common. A Redis Cluster has one string for each seed. A primary behind
+    /// Sentinels has one for each Sentinel, such as `mymaster of s1:26379`, because unrelated sets
+    /// of Sentinels may use the same name for their primaries.
     pub(in crate::config) fn identities(&self) -> Vec<String> {
         if self.is_cluster() {
             return self.endpoint.seeds().iter().map(ToString::to_string).collect();
@@ -82,7 +85,7 @@ impl Server {
         sentinels.map(|sentinel| format!("{identity} of {}", sentinel.identity())).collect()
     }
 
-    /// Whether Sentinels supply the address of the present primary.
+    /// True if Sentinels supply the address of the current primary.
     pub(crate) fn is_found_by_sentinels(&self) -> bool {
         matches!(self.endpoint, Endpoint::Sentinel { .. })
     }

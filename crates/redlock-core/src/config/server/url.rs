@@ -1,4 +1,4 @@
-//! The URL of a server.
+//! Parses the URL of a server.
 
 use std::path::PathBuf;
 
@@ -12,10 +12,10 @@ use crate::config::server::{
 };
 use crate::config::text;
 
-/// The end of the scheme of a URL that names Sentinels.
+/// The suffix of the URL schemes for Sentinels, as in `redis+sentinel://`.
 const SENTINEL: &str = "+sentinel://";
 
-/// The end of the scheme of a URL that names the seeds of a cluster.
+/// The suffix of the URL schemes for a Redis Cluster, as in `redis+cluster://`.
 const CLUSTER: &str = "+cluster://";
 
 /// The schemes that an error may show, while it masks the rest of a URL. The list has the valid
@@ -42,7 +42,7 @@ const SHOWN_SCHEMES: [&str; 19] = [
     "tls://",
 ];
 
-/// The characters that end the hosts of a URL.
+/// The characters that end the list of hosts in a URL.
 const AFTER_HOSTS: [char; 3] = ['/', '?', '#'];
 
 const NO_SCHEME: &str = "it is not a URL, because it has no scheme (in a list, each comma and semicolon begins a \
@@ -77,8 +77,8 @@ impl From<&str> for Server {
             return Self::unusable(Fault::new("(empty)", fix));
         }
         Self::parse(url).unwrap_or_else(|fix| {
-            // Look for an unexpanded variable only in the part of the URL that follows the login,
-            // because a password may contain `$`.
+            // Look for an unexpanded variable only in the part of the URL that follows the
+            // credentials, because a password may contain `$`.
             let address = url.rsplit_once('@').map_or(url, |(_, address)| address);
             let fix = text::value(address).map_or_else(|flaw| flaw.fix_in_server().into(), |_| fix);
             Self::unusable(Fault::new(masked(url), fix))
@@ -124,8 +124,9 @@ impl Server {
         };
         let host = url.host_str().filter(|host| !host.is_empty());
         let on_host = Self::on_host(host.ok_or("it has no host: write redis://host:6379")?, tls)?;
-        // This check precedes that of other parameters, whose advice to leave them out would lead
-        // to a connection without TLS.
+        // Check for TLS parameters such as `?ssl=true` before the other parameters. The general
+        // error advises removing an unknown parameter, and a user who followed that advice would
+        // connect without TLS.
         if !tls && has_tls_parameter(url) {
             return Err(TLS_FIX.into());
         }
@@ -163,7 +164,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Parses `redis+sentinel://login@s1,s2/name/database`. `scheme` is the text before
+    /// Parses `redis+sentinel://user:password@s1,s2/name/database`. `scheme` is the text before
     /// `+sentinel://`, and `rest` is the text after it. The hosts are split here, because `Url`
     /// accepts only one host.
     fn parse_sentinel(scheme: &str, rest: &str) -> Result<Self, String> {
@@ -195,7 +196,7 @@ impl Server {
         Ok(Self { endpoint, ..server }.found_by(sentinels))
     }
 
-    /// Parses `redis+cluster://login@seed1,seed2?parameters`. `scheme` is the text before
+    /// Parses `redis+cluster://user:password@seed1,seed2?parameters`. `scheme` is the text before
     /// `+cluster://`, and `rest` is the text after it.
     fn parse_cluster(scheme: &str, rest: &str) -> Result<Self, String> {
         let (authority, rest) = rest.split_at(rest.find(AFTER_HOSTS).unwrap_or(rest.len()));
@@ -271,8 +272,8 @@ fn parse_url(text: &str) -> Result<Url, String> {
     })
 }
 
-/// Splits a list of URLs at its commas, except for those between the Sentinels or the seeds of a
-/// URL.
+/// Splits a list of URLs at its commas. The commas between the Sentinels or the cluster seeds of
+/// one URL, as in `redis+cluster://a,b`, do not split that URL.
 pub(in crate::config) fn split_urls(list: &str) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for part in list.split(',') {
@@ -296,7 +297,7 @@ pub(in crate::config) fn split_urls(list: &str) -> Vec<String> {
     urls
 }
 
-/// The parameters after the question mark, decoded.
+/// Returns the percent-decoded query parameters of the URL.
 fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
     // `form_urlencoded` would decode `+` as a space. Escape it, so that it stays a plus sign, as it
     // does in the other parts of the URL.
@@ -312,19 +313,20 @@ fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
     Ok(parameters)
 }
 
-/// Whether the URL has a parameter with which other clients set TLS up, such as `useTls`,
-/// `verify_peer` or `scheme=tls`.
+/// True if the URL has a query parameter that other Redis clients use to configure TLS, such as
+/// `useTls`, `verify_peer` or `scheme=tls`.
 fn has_tls_parameter(url: &Url) -> bool {
     url.query_pairs().any(|(name, value)| match &*name.to_ascii_lowercase() {
         "scheme" => matches!(&*value.to_ascii_lowercase(), "tls" | "rediss"),
-        // This parameter is valid with TLS, so it has an error that does not say to leave it out.
+        // `cert` is one of our own parameters, so the advice of `TLS_FIX` to remove it would be
+        // wrong. `parse_tcp` has a separate error for `cert` without TLS.
         "cert" => false,
         name => ["ssl", "tls", "secure", "cert", "verify"].iter().any(|word| name.contains(word)),
     })
 }
 
-/// Parses the path of a file. A relative path is refused, because it may be a misplaced password,
-/// which an error about the file would then show.
+/// Parses the path of a file. A relative path is rejected, because it may be a misplaced password,
+/// which a later error about the missing file would print.
 fn parse_path(path: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(path);
     if !path.is_absolute() {
@@ -336,8 +338,8 @@ fn parse_path(path: &str) -> Result<PathBuf, String> {
 }
 
 fn decoded(login: &str) -> Result<String, String> {
-    // Refuse an unexpanded `${NAME}`, whose braces `Url` has percent-encoded. If a password really
-    // has this form, the user can write its dollar sign as `%24`.
+    // Reject an unexpanded `${NAME}`. `Url` has percent-encoded its braces, so restore them for the
+    // check. If a password really has this form, the user can write its dollar sign as `%24`.
     if text::is_variable(&login.replace("%7B", "{").replace("%7D", "}")) {
         return Err(text::Flaw::Variable.fix_in_server().into());
     }

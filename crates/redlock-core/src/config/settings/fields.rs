@@ -1,4 +1,4 @@
-//! The fields of a server or a group in a file.
+//! Reads the fields of a server or a group in a configuration file.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -47,7 +47,9 @@ impl Fields {
         }
     }
 
-    /// Takes a user name or a password. Unlike other strings, these may contain any characters.
+    /// Takes a user name or a password. Unlike in other strings, quotes and spaces are kept,
+    /// because a secret may contain any characters. Only a value that is entirely an unexpanded
+    /// variable is rejected.
     pub(super) fn secret(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         let text = self.exact(name)?;
         if text.as_deref().is_some_and(text::is_variable) {
@@ -82,8 +84,8 @@ impl Fields {
         value.map(Some).ok_or_else(|| self.wrong(name, fix))
     }
 
-    /// Takes a field that must be a string. A number is refused, because parsing may have changed
-    /// it, as from `1.10` to `1.1`.
+    /// Takes a field that must be a string. A number is rejected, because parsing may have changed
+    /// it, for example from `1.10` to `1.1`.
     fn exact(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         match self.take(name) {
             None => Ok(None),
@@ -98,7 +100,8 @@ impl Fields {
 }
 
 fn fix_for_unknown(name: &str, known: &[&str]) -> String {
-    // In TOML, a line that is appended to a file belongs to the last table.
+    // The user has probably appended a top-level setting to the end of the file. In TOML, such a
+    // line belongs to the last table, which is this server or group.
     if is_top_level(name) {
         return "this setting belongs to the top level: in TOML, move it to the start of the file"
             .into();

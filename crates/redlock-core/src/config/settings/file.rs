@@ -1,7 +1,9 @@
-//! Configurations in files of any format.
+//! Deserializes a configuration from a file, in any format that serde can read.
 //!
-//! No error repeats a value that may be a password. Some parsers quote the whole line in their
-//! errors, so a parser's error is never passed on.
+//! The errors that this module creates never quote a value that may be a password. Some parsers
+//! quote the whole line in their errors, so this module checks names and types itself. But a syntax
+//! error comes from the parser: `Deserialize` returns it unchanged, while `Config::from_file` keeps
+//! only its message and line number.
 
 use std::fmt;
 
@@ -17,10 +19,10 @@ use crate::config::{Config, ConfigBuilder, ConfigError, Group};
 
 const EXPECTED: &str = "expected the settings of a lock service, such as servers and ttl";
 
-/// The reason why a file can't be used.
+/// The reason why a file is rejected.
 pub(super) enum Refusal<E> {
     Setting(ConfigError),
-    /// The file does not have the syntax of its format.
+    /// An error of the deserializer, such as a syntax error.
     Format(E),
 }
 
@@ -30,7 +32,8 @@ struct File {
     servers: Option<Vec<Server>>,
     cluster: Option<Vec<Group>>,
     names: Vec<String>,
-    /// The error that ended the reading. An error of serde can carry only a message.
+    /// The error that stopped the deserializer. It is kept here because a serde error can carry
+    /// only a message, and `read` has to return the whole `ConfigError`.
     refused: Option<ConfigError>,
 }
 
@@ -104,7 +107,7 @@ impl File {
                 let setting = named(name).ok_or_else(|| unknown_field(name))?;
                 let value = match value {
                     Value::Text(text) => text,
-                    // Refuse a number where a string is expected, because parsing may have changed
+                    // Reject a number where a string is expected, because parsing may have changed
                     // it: `key_prefix = 2.0` would become `2`.
                     Value::Flag(_) | Value::Integer(_) | Value::Decimal(_) if setting.is_text() => {
                         return Err(setting.unusable("(a number)"));
@@ -117,7 +120,7 @@ impl File {
         Ok(())
     }
 
-    /// Stores the error for `read`, and returns one that stops the deserializer.
+    /// Stores `error` for `read` to return, and returns a serde error that stops the deserializer.
     fn refuse<E: Error>(&mut self, error: ConfigError) -> E {
         E::custom(self.refused.insert(error))
     }
@@ -153,7 +156,8 @@ impl<'de> Visitor<'de> for &mut File {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
-            // Check the name first. The parser's error for a malformed value may quote a password.
+            // Check the name before the value is parsed. An unknown field may hold a password,
+            // which the parser would quote if the value is malformed.
             if !is_top_level(&name) {
                 return Err(self.refuse(unknown_field(&name)));
             }

@@ -1,4 +1,5 @@
-//! The settings by name, for configuration files and environment variables.
+//! The table of all settings by name, through which configuration files and environment variables
+//! are applied to the builder.
 
 #[cfg(feature = "serde")]
 mod fields;
@@ -45,7 +46,7 @@ enum Setter {
     Check(ServerCheck),
 }
 
-/// The fields of a file that have more than a single value.
+/// The top-level fields of a file that hold a list or a table, and so are not in `SETTINGS`.
 #[cfg(feature = "serde")]
 const LISTS: [&str; 4] = ["servers", "cluster", "previous", "checks"];
 
@@ -120,7 +121,7 @@ fn named(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
 
-/// Whether a file may have this field at its top level.
+/// True if a file may have this field at its top level.
 #[cfg(feature = "serde")]
 fn is_top_level(name: &str) -> bool {
     LISTS.contains(&name) || named(name).is_some()
@@ -223,9 +224,10 @@ pub(super) fn shown(value: &str) -> String {
     }
 }
 
-/// The error for an unknown setting, with a similar name or else with `hint`. It hides the value,
-/// which may be a password. It also hides a name that looks like a URL, which a misplaced colon in
-/// a file can produce.
+/// Returns the error for an unknown setting. The error suggests a similar name from `known`, or
+/// gives `hint` if no name is similar. It hides the value, which may be a password. It also hides a
+/// name that looks like a URL, because a misplaced colon in a file can turn a URL with a password
+/// into the name of a field.
 pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>, hint: &str) -> ConfigError {
     let name = shown(name);
     let fix = match similar(&name, known) {
@@ -235,8 +237,9 @@ pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>, hint: &st
     ConfigError::new(&name, "***", fix)
 }
 
-/// Finds a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`. Otherwise
-/// finds the nearest name, if at most half of the characters differ.
+/// Finds the known name that the user probably meant. It prefers a name with the same ending, such
+/// as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`. Otherwise it returns the name with the smallest
+/// edit distance, provided that at most half of the characters differ.
 fn similar(name: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let known: Vec<String> = known.collect();
     let own = name.trim_prefix("REDLOCK_");

@@ -1,4 +1,4 @@
-//! The servers and groups in a file.
+//! Reads the servers and groups of a configuration file.
 
 use super::fields::{Fields, not_given, wrong};
 use super::value::Value;
@@ -114,8 +114,8 @@ fn server(field: &str, value: Value) -> Result<Server, ConfigError> {
     if let Some(path) = fields.text("tls_key_file")? {
         server = server.tls_key_file(path);
     }
-    // Apply `ssl` after the certificates. Their setters turn TLS on, and would otherwise override
-    // `ssl = false`.
+    // Apply `ssl` after the certificate files. The `tls_*_file` setters turn TLS on, and would
+    // otherwise override `ssl = false`.
     if let Some(ssl) = fields.flag("ssl")? {
         server = server.ssl(ssl);
     }

@@ -12,8 +12,8 @@ use crate::config::server::read_file;
 use crate::config::{Config, ConfigBuilder, ConfigError};
 
 impl Config {
-    /// Reads a [configuration file](#configuration-files) in TOML, and no environment variable.
-    /// `redlock --config FILE` reads the same file.
+    /// Reads a [configuration file](#configuration-files) in TOML. Environment variables are
+    /// ignored. The CLI reads the same file with `redlock --config FILE`.
     ///
     /// ```no_run
     /// use redlock_core::{Config, Redlock};
@@ -25,15 +25,17 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the field, its value, a fix and the line number. It never quotes the
-    /// line, which may contain a password.
+    /// [`ConfigError`] if the file can't be read or is invalid. The error names the field, its
+    /// value and the line number, and says how to correct the value. It never quotes the line,
+    /// which may contain a password.
     #[cfg_attr(docsrs, doc(cfg(feature = "toml")))]
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         ConfigFile::read(path.as_ref()).map(|file| file.config)
     }
 }
 
-/// A valid configuration file, for the `redlock` CLI, which has its own default server deadline.
+/// A validated configuration file, for the `redlock` CLI. It keeps the builder, so that the CLI can
+/// apply its own default for `server_deadline`.
 #[derive(Debug)]
 pub struct ConfigFile {
     builder: ConfigBuilder,
@@ -85,18 +87,19 @@ impl ConfigFile {
         })
     }
 
-    /// Returns whether the file chooses a key prefix, which may be the empty one.
+    /// Returns `true` if the file sets `key_prefix`, even to the empty string.
     #[must_use]
     pub const fn has_key_prefix(&self) -> bool {
         self.has_key_prefix
     }
 
-    /// Returns the configuration with a server deadline: `written`, or else that of the file, or
-    /// else what `default` returns for the file's TTL.
+    /// Returns the configuration with `server_deadline` set. The deadline is `written`, the value
+    /// from the command line, if there is one. Otherwise it is the deadline in the file. If the
+    /// file has none either, it is the result of calling `default` with the file's TTL.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if `written` is not a time, or if the deadline does not fit into the TTL.
+    /// [`ConfigError`] if `written` is not a duration, or if the deadline is too long for the TTL.
     pub fn with_deadline(
         &self,
         written: Option<&str>,
@@ -110,7 +113,8 @@ impl ConfigFile {
         builder.server_deadline(deadline).build()
     }
 
-    /// Returns the names of the variables that are set, and that [`Config::from_env`] would read.
+    /// Returns the names of the environment variables that are set, and that [`Config::from_env`]
+    /// would read. They have no effect when the configuration comes from a file.
     #[must_use]
     pub fn ignored_variables() -> Vec<String> {
         Config::variables_with_values()
@@ -122,8 +126,8 @@ fn line_at(text: &str, position: usize) -> usize {
     1 + before.filter(|byte| **byte == b'\n').count()
 }
 
-/// The byte offset of a field such as `cluster[1].servers[0].port` in the file. If the field is
-/// missing, the offset of its nearest parent.
+/// Returns the byte offset of a field such as `cluster[1].servers[0].port` in the file. If the file
+/// lacks that field, returns the offset of its nearest parent.
 fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
     let mut value = DeValue::Table(document);
     let mut position = None;
@@ -131,7 +135,8 @@ fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
         let found = match value {
             DeValue::Array(list) => match part.parse() {
                 Ok(at) => list.into_iter().nth(at),
-                // An unnamed group is a bare list, so skip the part `servers` of the path.
+                // An unnamed group is written as a plain list, without a `servers` field. So skip
+                // the part `servers` of `field`, and stay in this list.
                 Err(_) => {
                     value = DeValue::Array(list);
                     continue;

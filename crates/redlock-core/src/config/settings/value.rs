@@ -1,7 +1,7 @@
-//! A value in a file of any format.
+//! An untyped value from a configuration file, in any format that serde can read.
 //!
-//! The errors of serde repeat the value that they found, which may be a password. So every type is
-//! accepted here, and checked afterwards.
+//! The type errors of serde quote the value that they found, which may be a password. So `Value`
+//! accepts every type, and our own code checks the type afterwards.
 
 use std::fmt;
 
@@ -19,8 +19,8 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// The text of a value that is neither a list nor a table. A number may differ from how it was
-    /// written: `1.10` gives `1.1`.
+    /// Converts a scalar value to a string. Returns `None` for a list, a table or `null`. A number
+    /// may differ from how it was written: `1.10` gives `1.1`.
     pub(super) fn into_text(self) -> Option<String> {
         match self {
             Self::Flag(flag) => Some(flag.to_string()),
