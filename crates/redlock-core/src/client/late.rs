@@ -1,4 +1,7 @@
-//! How long a connection that has missed a deadline stays open while no new connection works.
+//! Decides how long a late connection stays open while new connections fail.
+//!
+//! A *late connection* has missed a deadline, and is kept while a new one is opened, because its
+//! server may only have stalled.
 
 use std::time::Duration;
 
@@ -6,9 +9,10 @@ use tokio::time::Instant;
 
 use crate::cause::Cause;
 
-/// How long a late connection is kept after a new connection has been refused, or could not be
-/// created. The late connection may hold the file descriptor, or the place within the server's
-/// `maxclients`, that the new connection lacks. So it is closed after this time.
+/// How long a late connection is kept after a new connection has failed without a timeout, for
+/// example because it was refused. The new connection may have failed for lack of a file
+/// descriptor, or because the server has reached `maxclients`. Closing the late connection helps in
+/// both cases, so this time is short.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long a late connection is kept after a new connection has timed out too. Two timeouts
@@ -17,7 +21,8 @@ const GRACE: Duration = Duration::from_secs(5);
 /// connections time out, and closing the late connection makes room there.
 const GRACE_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Decides when to close a connection that has missed a deadline and still gets no reply.
+/// The time at which a late connection is closed if it still gets no reply. The first failure to
+/// connect starts the countdown, and later failures can only shorten it.
 #[derive(Debug, Default)]
 pub(super) struct LateGrace {
     ends_at: Option<Instant>,

@@ -1,8 +1,9 @@
-//! Sends new credentials on an open connection before the current credentials expire.
+//! Authenticates an open connection again, with new credentials, before the current ones expire.
 //!
-//! `AUTH` is sent between other requests, and no caller waits for its reply. If a renewal fails,
-//! the connection keeps its current login. The renewal is then retried with the provider's next
-//! credentials, until it succeeds or the server closes the connection.
+//! `AUTH` is sent between other requests, and no caller waits for its reply. If such a renewal
+//! fails, the connection stays authenticated with its current credentials. The renewal is then
+//! retried with the provider's next credentials, until it succeeds or the server closes the
+//! connection.
 
 use std::fmt;
 use std::mem::replace;
@@ -16,11 +17,11 @@ use crate::cause::Cause;
 use crate::config::{CheckedServer, Login, RenewalTime};
 use crate::tasks::reporter;
 
-/// The renewal of the login of one connection.
+/// Renews the credentials of one connection.
 pub(crate) struct LoginRenewal {
     server: CheckedServer,
     step: Step,
-    /// The time of the current or the last renewal.
+    /// When the pending or latest renewal was due, and how long to pause before a retry.
     time: RenewalTime,
     /// Whether a failure was logged since the last successful renewal.
     is_logged: bool,
@@ -32,7 +33,7 @@ enum Step {
     /// `AUTH` has been sent. `reply` is the position of its reply among all replies on the
     /// connection, and `next` is the time of the following renewal.
     Sent { reply: u64, next: Option<RenewalTime> },
-    /// The current login does not expire, so no further renewal is needed.
+    /// The current credentials do not expire, so no further renewal is needed.
     Done,
 }
 
@@ -59,7 +60,8 @@ impl LoginRenewal {
         }
     }
 
-    /// Whether the reply at this position on the connection answers the `AUTH` of the renewal.
+    /// Returns `true` if the reply at position `reply` on the connection, counted from zero,
+    /// answers the `AUTH` of this renewal.
     pub(crate) fn awaits(&self, reply: u64) -> bool {
         matches!(self.step, Step::Sent { reply: awaited, .. } if awaited == reply)
     }

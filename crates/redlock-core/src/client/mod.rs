@@ -1,9 +1,10 @@
-//! The Redis client: URLs, logins that rotate, TLS, and finding the current primary. The client
-//! knows nothing of locks.
+//! The Redis client: URLs, credentials that rotate, TLS, and finding the current primary. The
+//! client knows nothing of locks.
 //!
 //! A [`Client`] opens [`PrimaryConnection`]s. Each of them combines a plain [`connection`], which
 //! knows nothing of failovers, with a check that its server is still the [`primary`].
-//! `tests/tests/project/imports.rs` lists the modules from top to bottom.
+//!
+//! A submodule may only import those below it. `tests/tests/project/imports.rs` has their order.
 
 pub(crate) mod connection;
 pub(crate) mod error;

@@ -1,13 +1,15 @@
-//! The time limit for a server that accepts connections, but is slow to answer them.
+//! A growing time limit for a server that accepts connections, but is slow to answer on them.
 //!
-//! A server also completes the TLS handshakes that clients have already abandoned. With a fixed
-//! limit, many clients can keep the server so busy that it finishes no handshake in time. So each
-//! timeout gives the next connection a quarter more time, and the attempts get rarer until the
-//! server keeps up.
+//! A server also works through the TLS handshakes that clients have already abandoned. With a fixed
+//! limit, many clients that time out and reconnect can keep the server so busy that it finishes no
+//! handshake in time. So each timeout gives the next connection a quarter more time, for example
+//! 1 s, then 1.25 s, then 1.56 s. The clients thus reconnect less and less often, until the server
+//! keeps up.
 //!
-//! Doubling the limit would end such an overload sooner. But to a client, a proxy that swallows
-//! connections looks like an overloaded server. After the proxy works again, a client may still
-//! wait for one whole limit while its leases run out, so the limit grows slowly.
+//! Doubling the limit would end such an overload sooner. But a client can't tell an overloaded
+//! server from a broken proxy that accepts connections and never answers. When that proxy works
+//! again, the client may still wait for one whole limit on a dead connection, while its leases
+//! expire. So the limit grows slowly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use tokio::time::timeout;
 use crate::cause::{Cause, CauseKind};
 use crate::clock::millis;
 
-/// The upper bound of the limit. A TLS handshake costs a server about 1.5 ms, so this time is
-/// enough for 10,000 clients, which is Redis's default `maxclients`.
+/// The highest limit that a [`Patience`] can reach. A TLS handshake costs a server about 1.5 ms, so
+/// this time is enough for 10,000 clients, which is Redis's default `maxclients`.
 pub(super) const MAX_LIMIT: Duration = Duration::from_secs(15);
 
 /// The time limit for connections to one server, which grows with each timeout. Clones share the
@@ -40,7 +42,7 @@ impl Patience {
         *self.0.lock() = (limit + limit / 4).min(MAX_LIMIT);
     }
 
-    /// Records that the server has answered in time.
+    /// Sets the limit back to zero. Call this when the server has answered in time.
     pub(crate) fn reset(&self) {
         *self.0.lock() = Duration::ZERO;
     }

@@ -1,4 +1,4 @@
-//! A stream over a connection that the pool of an application has made.
+//! Adapts a connection from the application's `bb8` pool to a byte stream.
 //!
 //! The `redis` crate owns the socket of such a connection. So the stream turns written bytes into
 //! `redis` commands, and `redis` values back into bytes. The rest of the library treats it like any
@@ -22,8 +22,8 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::pool_database;
 use crate::config::{CheckedServer, ServerPool};
 
-/// The interval at which an idle connection sends `PING`. The `redis` crate reports a closed
-/// connection only when a command fails.
+/// The interval at which an idle connection sends `PING`. Without it, a closed connection would go
+/// unnoticed, because the `redis` crate reports that only when a command fails.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The response timeout given to the `redis` crate. It ends an idle connection whose server no
@@ -248,8 +248,8 @@ fn length(to: &mut Vec<u8>, kind: u8, length: usize) {
     line(to, kind, length.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
-/// Appends one line of RESP. It avoids `write!`, which would cost more than the rest of a short
-/// reply.
+/// Appends one line of RESP. It avoids `write!`, whose formatting would take longer than all other
+/// work on a short reply.
 fn line(to: &mut Vec<u8>, kind: u8, text: &[u8]) {
     to.push(kind);
     to.extend_from_slice(text);

@@ -1,4 +1,4 @@
-//! The Redis protocol.
+//! Encodes requests and parses replies in the Redis protocol (RESP2 and RESP3).
 //!
 //! No argument and no reply needs an allocation. Requests are written into one buffer. A [`Scan`]
 //! finds the end of a reply and limits its length. The reply is then read as [`Frame`]s that borrow
@@ -14,7 +14,7 @@ pub(crate) const MAX_REPLY: usize = 16 << 20;
 /// The maximum length of a reply after `allow_long_replies`. Redis stores strings of up to 512 MiB.
 const MAX_LONG_REPLY: usize = 1 << 30;
 
-/// The longest line of a reply: a header, a status or an error.
+/// The maximum length in bytes of one line of a reply: a header, a status or an error.
 const MAX_LINE: usize = 64 << 10;
 
 /// Requests that are not sent yet.
@@ -27,7 +27,7 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Begins a request with this number of arguments, including its name.
+    /// Begins a request with this number of arguments. The name of the command counts as one.
     pub(crate) fn command(&mut self, arguments: usize) -> Arguments<'_> {
         self.header(b'*', arguments);
         self.written += 1;
@@ -44,9 +44,12 @@ impl Requests {
         &self.bytes[self.sent..]
     }
 
-    /// Marks this number of bytes as sent, and drops the sent bytes once they are half of the
-    /// buffer. A busy connection may never send everything, so waiting for that would let the buffer
-    /// grow forever. Waiting for half means that no more bytes are moved than were sent.
+    /// Marks the next `sent` bytes as sent, and drops the sent bytes once they fill half of the
+    /// buffer.
+    ///
+    /// A busy connection may always have unsent bytes, so the buffer would grow forever if it were
+    /// only cleared when everything is sent. Dropping bytes moves the unsent rest to the front.
+    /// Waiting for half of the buffer ensures that this never moves more bytes than were sent.
     pub(crate) fn advance(&mut self, sent: usize) {
         self.sent += sent;
         if self.sent >= self.bytes.len() {
@@ -63,7 +66,8 @@ impl Requests {
         let digit = |number: usize| b'0' + (number % 10) as u8;
         match number {
             // Numbers of one or two digits have fast paths that append the whole header in one
-            // call. Most numbers are that small, and a lock needs up to twenty headers.
+            // call. Most lengths are that small, and the commands for one lock need up to twenty
+            // headers.
             0..10 => self.bytes.extend_from_slice(&[kind, digit(number), b'\r', b'\n']),
             10..100 => {
                 let line = [kind, digit(number / 10), digit(number), b'\r', b'\n'];

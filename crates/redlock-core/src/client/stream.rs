@@ -71,7 +71,8 @@ impl Stream {
     }
 
     /// Makes the operating system discard the undelivered bytes when this stream is dropped. By
-    /// default, it keeps sending them for minutes. The socket of a pool is out of reach.
+    /// default, it keeps sending them for minutes. Does nothing for a Unix socket, or for a
+    /// connection from a pool, whose socket the `redis` crate does not expose.
     pub(super) fn discard_unsent_on_drop(&self) {
         let tcp = match self {
             Self::Tcp(tcp) => tcp,
@@ -81,21 +82,23 @@ impl Stream {
             #[cfg(feature = "bb8-redis")]
             Self::Pool(_) => return,
         };
-        // This fails only if the connection has ended, and then nothing is sent anyway.
+        // `set_linger` fails only if the connection has ended, and then nothing is sent anyway.
         _ = SockRef::from(tcp).set_linger(Some(Duration::ZERO));
     }
 
     /// Begins TLS if it is configured.
     ///
-    /// A node of a cluster that announces only an IP address often has a certificate for the name
-    /// of the whole cluster. So if the certificate lacks that address, the host names of the seeds
-    /// are tried, each on a new connection.
+    /// A cluster node that announces only an IP address often has a certificate for the host name
+    /// of the whole cluster. So if the certificate is not valid for the IP address, the handshake
+    /// is repeated with the host name of each seed (a node that the URL lists) as the expected
+    /// name. Each try uses a new connection to the same IP address.
     pub(crate) async fn with_tls(self, server: &CheckedServer) -> io::Result<Self> {
         match (self, &server.endpoint, &server.tls) {
             (Self::Tcp(first), Endpoint::Tcp { host, .. }, Some(tls)) => {
                 let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
                 let peer = [first.peer_addr()?];
-                // The handshakes are boxed, because they would make the future of each caller large.
+                // The handshakes are boxed, because they would otherwise make the future of each
+                // caller large.
                 let mut stream = Box::pin(handshake(tls, host, first)).await;
                 for seed in &*server.seeds_of_cluster {
                     let is_wrong_name = stream.as_ref().is_err_and(lacks_name);
@@ -126,12 +129,13 @@ async fn tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Runs the TLS handshake. If the peer refuses it, repeats it once on a new connection, without
-/// offering an earlier session.
+/// Runs the TLS handshake. If the peer rejects it, repeats it once on a new connection, with
+/// session resumption disabled.
 ///
-/// Some servers hand out sessions, and then refuse each handshake that offers one. Forgetting the
-/// sessions would not help, because each success stores another. They also stay useful if the
-/// refusal had another cause: a resumed handshake spares a server to which all clients reconnect.
+/// Some servers issue TLS sessions, and then reject each handshake that tries to resume one.
+/// Clearing the session cache would not help, because each successful handshake stores a new
+/// session. The cache also stays useful if the rejection had another cause: when all clients
+/// reconnect at once, resumed handshakes cost the server much less than full ones.
 async fn handshake(
     tls: &Arc<Tls>,
     host: &str,

@@ -16,7 +16,7 @@ const MAX_NAMES: usize = 1_024;
 /// The host names that the connections of this process have used, least recently used first.
 static KNOWN: Mutex<VecDeque<Known>> = Mutex::new(VecDeque::new());
 
-/// The host name of a server.
+/// A host name, together with the configured server that uses it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     /// The address under which the server appears in reports and logs.
@@ -69,8 +69,9 @@ impl Name {
     /// resolver does not answer.
     ///
     /// Returns `None` if the name has never resolved for this server, even if it has resolved for
-    /// another server on the same host. A fallback address is accepted only if the server there has
-    /// the recorded run id, and no run id is recorded for this server yet.
+    /// another server on the same host. The fallback would be useless then: `Route::reached`
+    /// accepts a fallback address only if the server there has the recorded run id, and this server
+    /// has no recorded run id yet.
     pub(super) fn addresses(&self) -> Option<Vec<SocketAddr>> {
         let has_answer = self.with(|known| known.has_answer)?;
         Some(last_addresses(&self.host)).filter(|addresses| has_answer && !addresses.is_empty())

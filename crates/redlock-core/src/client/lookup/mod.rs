@@ -1,15 +1,16 @@
-//! Lookups of host names.
+//! DNS lookups of host names.
 //!
-//! The resolver of a machine can take many seconds, because it waits for each name server that is
-//! down. So a lookup has its own thread, and continues when its caller gives up. The next
-//! connection to the same name gets the result.
+//! The system's resolver can take many seconds, because it waits for each name server that is down.
+//! So each lookup runs on its own thread, and continues when its caller gives up. The next
+//! connection to the same host name then gets the result.
 //!
-//! All connections of the process share each result for a second, so that an outage of a server
-//! does not flood the resolver. Sharing does not delay the detection of a failover, because
-//! `PrimaryCheck` measures the age of a result from the start of its lookup.
+//! All connections of the process share each result for a second, so that reconnecting during an
+//! outage of a server does not flood the resolver. Sharing does not delay the detection of a
+//! failover, because `PrimaryCheck` measures the age of a result from the start of its lookup.
 //!
-//! While the resolver gives no answer, a connection uses the addresses from the last answer. Every
-//! new answer replaces these addresses, even the answer that the name does not exist.
+//! While the resolver gives no answer, a connection uses the *last known* addresses, which are
+//! those from the resolver's last answer. Every new answer replaces them, even the answer that the
+//! host name does not exist.
 
 mod last_known;
 mod shared;
@@ -39,12 +40,12 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Records the run id of the server that this route has reached. At a last known address, fails
-    /// unless the run id is the recorded one.
+    /// Records the run id of the server that this route has reached. If the route uses last known
+    /// addresses, checks the run id instead, and fails unless it equals the one recorded earlier.
     ///
-    /// While the resolver gives no answer, the last known address may have passed to another
-    /// server, which would grant locks that others hold. An unchanged run id proves that the
-    /// address still reaches the same server process.
+    /// While the resolver gives no answer, a last known address may have been reassigned to another
+    /// server, which would grant locks that other processes hold. An unchanged run id proves that
+    /// the address still reaches the same server process.
     pub(crate) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
         let Some(name) = &self.name else { return Ok(()) };
         if !self.is_last_known {
@@ -78,7 +79,8 @@ pub(crate) fn blame_resolver(server: &CheckedServer, cause: Cause) -> Cause {
     }
 }
 
-/// Returns the addresses of a server. Empty for a server without a host name, or behind a pool.
+/// Returns the socket addresses of a server, after looking up its host name if it has one. The list
+/// is empty if the server has no TCP endpoint, as with a Unix socket, or is reached through a pool.
 pub(crate) async fn addresses(server: &CheckedServer) -> Result<Vec<SocketAddr>, Cause> {
     Ok(route(server).await?.addresses)
 }
@@ -119,9 +121,12 @@ async fn route_by(name: Name) -> Result<Route, Cause> {
     Ok(Route { addresses, name: Some(name), is_last_known: false })
 }
 
-/// Returns the start time of the latest lookup of a name, and the addresses from the resolver's
-/// last answer. Begins a new lookup first if the latest one is at least `max_age` old, but waits
-/// only briefly for its result.
+/// Returns the start time of the latest lookup of `name`, and the addresses from the resolver's
+/// last answer.
+///
+/// If the latest lookup has ended and began at least `max_age` ago, begins a new one first. Waits
+/// for a running lookup until 500 ms after its start (`KNOWN_NAME_WAIT`), so the addresses may come
+/// from an earlier lookup. Returns `None` if no thread can be started for the lookup.
 pub(crate) async fn refresh(name: &Name, max_age: Duration) -> Option<(Moment, Vec<IpAddr>)> {
     let mut lookup = shared::look_up(&name.host, max_age).ok()?;
     lookup.briefly().await;

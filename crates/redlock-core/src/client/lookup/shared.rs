@@ -49,8 +49,9 @@ struct Kept {
     resolution: Resolution,
     /// New connections use the result for [`REUSE`] from this moment.
     since: Moment,
-    /// Whether the result is saved for the next connection: it came so late that the callers of the
-    /// lookup may have given up, and no connection has used it yet.
+    /// True if the result is saved for the next connection: the lookup took at least
+    /// [`KNOWN_NAME_WAIT`], so its callers may have given up, and no connection has used the result
+    /// yet. If a connection asks within [`RESULT_LIFETIME`], `since` restarts at that moment.
     is_late: bool,
 }
 
@@ -67,8 +68,8 @@ pub(super) struct Lookup {
 #[derive(Clone, Debug)]
 pub(super) struct Resolution {
     pub(super) addresses: Result<Vec<SocketAddr>, Cause>,
-    /// Whether the resolver reached no name server. The error in `addresses` then says nothing
-    /// about the name.
+    /// True if the resolver gave no answer, because it reached no name server. The error in
+    /// `addresses` then does not mean that the host name doesn't exist.
     pub(super) is_missing: bool,
 }
 
@@ -130,9 +131,9 @@ impl Host {
             self.addresses = resolution.addresses.clone().unwrap_or_default();
         }
         let since = system_now();
-        // A late result is saved for the next connection. The exception is a lookup that reached no
-        // name server while a last known address exists: the next connection is better served by
-        // that address and a new lookup.
+        // The result of a slow lookup is saved for the next connection. The exception is a lookup
+        // that reached no name server while a last known address exists: instead of that failure,
+        // the next connection should use the known address and begin a new lookup.
         let is_news = !resolution.is_missing || self.addresses.is_empty();
         let is_late = is_news && since.since(began) >= KNOWN_NAME_WAIT;
         self.result = Some(Kept { resolution, since, is_late });
@@ -213,7 +214,8 @@ pub(crate) mod replaced {
 
     static RESOLVERS: Mutex<BTreeMap<String, Resolver>> = Mutex::new(BTreeMap::new());
 
-    /// Answers lookups of `host` in this process by `resolver`, which may block.
+    /// Makes this process call `resolver` instead of the system's resolver to look up `host`.
+    /// `resolver` runs on the thread of the lookup, so it may block.
     pub fn resolve_by(
         host: &str,
         resolver: impl Fn() -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,

@@ -14,8 +14,8 @@ use crate::cause::{Cause, CauseKind};
 use crate::clock::{Moment, system_now};
 use crate::config::LEAVING_TIME;
 
-/// The interval at which the [`Source`] is asked who the primary is. It is short enough that one
-/// unanswered query does not end a connection.
+/// The interval at which the [`Source`] is asked who the primary is. A confirmation lasts for
+/// [`LEAVING_TIME`] (3 s), so one unanswered query does not end a connection.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a DNS lookup confirms that a host name still resolves to the connected server, counted
@@ -35,7 +35,7 @@ pub(in crate::client) struct PrimaryCheck {
 #[derive(Debug)]
 pub(super) enum Source {
     Sentinels(Primary),
-    /// The primaries of a cluster name the primary that owns the slot of the locks.
+    /// The primaries of a Redis Cluster, which name the owner of the hash slot of the locks.
     Cluster(Primary),
     HostName(IpAddr),
 }
@@ -50,7 +50,8 @@ pub(in crate::client) struct Primary {
     pub(in crate::client) failover: u64,
 }
 
-/// The time at which the latest query that confirmed the primary was sent, by [`system_now`].
+/// When the latest query was sent whose answer confirmed the primary, measured with [`system_now`].
+/// `None` before the first confirmation.
 pub(super) struct Confirmed(Mutex<Option<Moment>>);
 
 impl Confirmed {
@@ -97,19 +98,22 @@ impl PrimaryCheck {
         }
     }
 
-    /// Adds the address of the named primary to the cause of a failure to connect.
+    /// Adds the address that Sentinels or a cluster have named to `cause`, a failure to connect to
+    /// that address.
     pub(in crate::client) fn explain(&self, cause: &Cause) -> Cause {
         let Some(primary) = self.primary() else { return cause.clone() };
         cause.reworded(format!("{cause} ({} name the address {primary})", self.source))
     }
 
     /// Returns `Ready` if the server was recently confirmed as the primary, so that its replies can
-    /// be trusted. Fails if the connection must not be used any longer. Call this after reading a
-    /// reply and not before, because the process may be suspended between the two steps.
+    /// be trusted. Fails if the connection must not be used any longer.
     ///
-    /// Without a recent confirmation, a connection that relies on Sentinels or a cluster ends.
-    /// Behind a host name its replies only wait for the next lookup, because an outage of the
-    /// resolver must not end connections.
+    /// Call this after reading a reply, not before. If the check came first, the process could be
+    /// suspended after it, and then accept a reply that the server sent after a failover.
+    ///
+    /// With Sentinels or a cluster, this fails once the last confirmation is [`LEAVING_TIME`] old.
+    /// With a host name, it returns `Pending` from [`LOOKUP_LIFETIME`] on until the next lookup,
+    /// because an outage of the resolver must not end connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
         if let Poll::Ready(moved) = watching.as_mut().poll(cx) {
@@ -151,9 +155,13 @@ pub(in crate::client) async fn while_checking<T>(
 /// Chooses the `CauseKind` to report when no majority of the `asked` Sentinels or cluster nodes
 /// names a primary.
 ///
-/// The usual result is `otherwise`. The kind of one of the `failures` is returned instead if the
-/// resolver is slow, or if at least half of the servers fail for the same reason and that reason is
-/// not an outage.
+/// The usual result is `otherwise`. The kind of one of the `failures` is returned instead in two
+/// cases:
+///
+/// - The resolver is slow for any of the servers.
+/// - At least half of the servers fail in the same way, and the failure is not an outage: it is
+///   permanent, or an unknown host, or outdated credentials. For example, two `WrongLogin` failures
+///   among three Sentinels give `WrongLogin`, but one gives `otherwise`.
 pub(super) fn kind_without_majority<'a>(
     failures: impl Iterator<Item = &'a Cause> + Clone,
     asked: usize,
@@ -225,7 +233,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a connection would trust a previous primary for longer than a quarantine allows.
+    /// If a reused lookup counted from the time of its reuse, a connection could trust a previous
+    /// primary for longer than the quarantine of the new primary allows for.
     #[cfg(feature = "__verify")]
     #[tokio::test]
     async fn a_reused_lookup_confirms_the_primary_as_of_the_time_when_it_began() {

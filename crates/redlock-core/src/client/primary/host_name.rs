@@ -1,11 +1,12 @@
 //! Detects failovers through DNS: a connection ends when its host name resolves to another server.
 //!
-//! A server without replicas is checked too, because a previous primary forgets its replica after
-//! `repl-timeout` or a restart. It then looks like a standalone server, and would keep granting
-//! locks beside the new primary (`model --mutant M66`, `M69`).
+//! A server that shows no replica is checked too, because a previous primary forgets its replica
+//! after `repl-timeout` or a restart. It then looks like a standalone server, and would keep
+//! granting locks while the new primary does too (`model --mutant M66`, `M69`).
 //!
-//! A connection stays open while the resolver gives no answer, or answers that the name has no
-//! address. So an outage of the resolver has the same effect as an outdated answer.
+//! A connection stays open while the resolver gives no answer, or answers that the host name has no
+//! address. So during an outage of the resolver a failover goes unnoticed, just as with an outdated
+//! answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use crate::clock::system_now;
 use crate::config::{CheckedServer, Endpoint};
 use crate::tasks::reporter;
 
-/// The largest number of addresses that a connection remembers for its server.
+/// The maximum length of `Peer::other_addresses`.
 const MAX_OTHER_ADDRESSES: usize = 32;
 
 /// Returns the check for a connection to `address`. Returns `None` if the server was configured
-/// without a host name, or with a name that always means this machine.
+/// without a host name, or with `localhost` or a name below it, which always means this machine.
 pub(in crate::client) fn check(
     server: &CheckedServer,
     route: Route,
@@ -52,8 +53,8 @@ struct Peer {
 }
 
 impl Peer {
-    /// Looks the name up once a second. When the name resolves to another server, returns the
-    /// reason to end the connection.
+    /// Looks the host name up once a second, and renews `confirmed` each time. When the name
+    /// resolves to another server, returns the reason to end the connection.
     async fn watch(mut self, name: Name, confirmed: Arc<Confirmed>) -> Cause {
         loop {
             let mut begun = system_now();
@@ -70,11 +71,13 @@ impl Peer {
         }
     }
 
-    /// Whether the `addresses` from a DNS answer still belong to the connected server.
+    /// Returns `true` if the `addresses` from a DNS answer still lead to the connected server, or
+    /// if the list is empty.
     ///
     /// A server can have several addresses, of which each answer may list only some. So if an
-    /// answer lists only unknown addresses, the run ids of the servers at those addresses are
-    /// compared with that of the connected server.
+    /// answer lists only unknown addresses, the servers there are asked for their run ids. The
+    /// result is then `true` only if the connected server and at least one of them answer, all with
+    /// the same run id.
     async fn is_behind(&mut self, addresses: &[IpAddr]) -> bool {
         let is_known =
             |address: &IpAddr| *address == self.address || self.other_addresses.contains(address);

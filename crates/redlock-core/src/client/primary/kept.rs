@@ -1,11 +1,13 @@
 //! The connection to one Sentinel or cluster node, which is kept from one query to the next.
 //!
-//! The connection stays open when a query misses its deadline, and is then called *late*. The
-//! server may only have stalled, and a new connection fails if this process has no free file
-//! descriptor or the server has reached `maxclients`. The next query also begins a new connection,
-//! and uses whichever of the two connections is ready first.
+//! When a query misses its deadline, the connection stays open, and is then called *late*. It is
+//! worth keeping, because the server may only have stalled, and a new connection would fail if this
+//! process has no free file descriptor or the server has reached `maxclients`. The next query waits
+//! for the outstanding replies and opens a new connection at the same time, and uses whichever of
+//! the two connections is ready first.
 //!
-//! Late replies are discarded. They describe an earlier moment, so they must not confirm a primary.
+//! The replies to a query that has missed its deadline are discarded. They describe an earlier
+//! moment, so they must not confirm a primary.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
@@ -40,8 +42,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KeptConnection<S> {
         self.is_open() && self.owes_replies
     }
 
-    /// Returns a connection that owes no reply. Polls `connecting` only if the kept connection is
-    /// closed or late. The caller sends one query, and passes the result to
+    /// Returns a connection on which no reply is outstanding. Polls `connecting` only if the kept
+    /// connection is closed or late. The caller must send one query, and pass its result to
     /// [`end_query`](Self::end_query).
     pub(super) async fn begin_query(
         &mut self,
@@ -93,8 +95,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KeptConnection<S> {
         Err(cause)
     }
 
-    /// Takes the late connection once all its replies have arrived. Returns `None` if there is no
-    /// connection, or if the connection breaks. If the future is dropped, the connection is kept.
+    /// Discards the outstanding replies of the late connection as they arrive, and then returns the
+    /// connection. Returns `None` if there is no connection, or if it breaks. If the future is
+    /// dropped, the connection stays in `self`.
     async fn catch_up(&mut self) -> Option<Connection<S>> {
         let skipped = self.connection.as_mut()?.skip_owed_replies().await;
         let connection = self.connection.take();
@@ -118,7 +121,7 @@ mod tests {
     type Kept = KeptConnection<DuplexStream>;
     type Connected = Result<Connection<DuplexStream>, Cause>;
 
-    /// A connection, and the end of its server.
+    /// Returns a connection, and the server's end of its stream.
     fn pair() -> (Connected, DuplexStream) {
         let (client, server) = duplex(4096);
         (Ok(Connection::over(client)), server)
@@ -146,7 +149,8 @@ mod tests {
         answer
     }
 
-    /// A connection whose server has sent only these bytes before the deadline.
+    /// Returns a late connection, whose server has sent only the bytes `in_time` before the
+    /// deadline, and the server's end of its stream.
     async fn late(in_time: &str) -> (Kept, DuplexStream) {
         let (connection, mut server) = pair();
         server.write_all(in_time.as_bytes()).await.unwrap();

@@ -1,17 +1,19 @@
-//! Finds and confirms the primary through Sentinels. Two rules keep a process from staying on a
-//! previous primary:
+//! Finds and confirms the primary through Sentinels. Two rules keep a previous primary and a new
+//! one from granting the same lock:
 //!
 //! - Each connection begins with a [`Primary`] that a majority of the Sentinels named. A
 //!   [`PrimaryCheck`] asks them again once a second. It ends the connection if a majority names
-//!   another primary, or if no majority has confirmed this one for `LEAVING_TIME`.
-//! - Any two majorities have a Sentinel in common. Once that Sentinel names the new primary, it no
-//!   longer confirms the previous primary. So every process has left the previous primary within
-//!   `LEAVING_TIME` after the first contact with the new one. That contact begins a quarantine,
-//!   which lasts for `max_ttl` plus `LEAVING_TIME`.
+//!   another primary, or if no majority has confirmed the connected one for `LEAVING_TIME` (3 s).
+//! - The first process that reaches the new primary begins a quarantine there, which lasts for
+//!   `max_ttl` plus `LEAVING_TIME`. By then a majority names the new primary. Any two majorities
+//!   have a Sentinel in common, so no majority can confirm the previous primary any more. Every
+//!   process therefore stops using it within `LEAVING_TIME`, and its last lock expires at most
+//!   `max_ttl` later.
 //!
-//! Each failover has a new epoch, and a [`Primary`] with another epoch counts as another primary.
-//! The Sentinels may choose a former primary again before it has become a replica. That server
-//! lacks the locks that were granted in between, and only the epoch reveals this.
+//! Each failover has a new *failover epoch*, and a [`Primary`] with the same address but another
+//! epoch counts as another primary. For example, the Sentinels may fail over from A to B, and back
+//! to A before A has become a replica. A then lacks the locks that B has granted, and only the
+//! epoch reveals this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +39,9 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// The deadline for the answer of a Sentinel.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The cap on `Sentinel::timeouts`. A Sentinel is skipped more often the more timeouts it has. At
-/// this cap, it is still asked in one of 16 queries on average.
+/// The cap on `Sentinel::timeouts`. While a majority agrees, a Sentinel with `n` timeouts is asked
+/// with a probability of 1 in `n + 1`. So at this cap, it is still asked in one of 16 queries on
+/// average.
 const MAX_TIMEOUTS: u8 = 15;
 
 /// Asks the Sentinels for the primary. Returns the check for a connection to the primary that a
@@ -67,14 +70,14 @@ pub(in crate::client) async fn locate(
     Ok(PrimaryCheck::new(Source::Sentinels(primary), confirmed, watching))
 }
 
-/// The Sentinels of a primary.
+/// The Sentinels that monitor one primary, and the connections to them.
 struct Sentinels {
     /// The label of the server in logs.
     server: String,
     /// The name under which the Sentinels monitor the primary.
     name: String,
     sentinels: Vec<Sentinel>,
-    /// Whether a majority has agreed in the last query.
+    /// True if a majority named the same primary in the last query.
     have_agreed: bool,
 }
 
@@ -99,11 +102,12 @@ impl Sentinels {
     }
 
     /// Asks the Sentinels concurrently. Returns when all have answered or failed, or as soon as
-    /// `is_decided` accepts the answers so far.
+    /// `is_decided` returns `true` for the answers so far.
     ///
-    /// While a majority agrees, a Sentinel that keeps timing out is skipped at random: the more
-    /// timeouts, the more often. Skipping relieves that Sentinel, because each query after a
-    /// timeout begins a new connection, whose handshake adds to its load.
+    /// If a majority agreed in the last query, a Sentinel that keeps timing out is skipped at
+    /// random: the more timeouts, the more often. Skipping reduces the load on that Sentinel,
+    /// because each query after a timeout opens a new connection, whose handshake costs it further
+    /// work.
     async fn ask(
         &mut self,
         patience: &Patience,
@@ -150,7 +154,8 @@ impl Sentinels {
             // for connecting. Otherwise one slow Sentinel would delay the next query to all
             // Sentinels.
             let answers = self.ask(&Patience::default(), has_moved).await;
-            // The majority may be missing only because Sentinels were skipped, so all are asked now.
+            // If this query found no majority, the reason may be that it skipped some Sentinels. So
+            // repeat it at once. `have_agreed` is false now, so none will be skipped.
             if may_have_skipped && !self.have_agreed {
                 next_round = Instant::now();
             }
@@ -170,16 +175,16 @@ impl Sentinels {
 
 impl Sentinel {
     /// Returns the primary that this Sentinel names, or `None` if the Sentinel monitors no primary
-    /// under `name`. An error begins with the address of the Sentinel.
+    /// under `name`. The message of an error begins with the address of the Sentinel.
     async fn primary(&mut self, name: &str, patience: &Patience) -> Result<Option<Primary>, Cause> {
         let answer = self.query(name, patience).await;
         let is_late = answer.as_ref().is_err_and(|cause| cause.kind == CauseKind::TimedOut);
         self.timeouts = if is_late { MAX_TIMEOUTS.min(self.timeouts + 1) } else { 0 };
         answer.map_err(|cause| {
             let address = self.server.address();
-            // The usual advice for a failed login is replaced here. That advice points to
-            // `user:password@` in the URL, which is the login of the primary and not of the
-            // Sentinels.
+            // Replace the usual advice for failed authentication. That advice points to
+            // `user:password@` in the URL, but those are the credentials for the primary, not for
+            // the Sentinels.
             let problem = match cause.kind {
                 CauseKind::MissingLogin => "it needs a password",
                 CauseKind::WrongLogin => "it rejects the user or the password",
@@ -228,7 +233,7 @@ async fn connect(sentinel: &CheckedServer, patience: &Patience) -> Result<Connec
     patience.wait_for("connection", CONNECT_DEADLINE.saturating_sub(began.elapsed()), opening).await
 }
 
-/// Reads the epoch of the last failover from the description of a primary.
+/// Reads the epoch of the last failover from the reply to `SENTINEL MASTER`.
 fn decode_failover(reply: Frame<'_>) -> Result<u64, Cause> {
     let mut fields = match reply {
         Frame::Map(fields) | Frame::Array(fields) => fields,
@@ -269,9 +274,10 @@ fn decode_address(reply: Frame<'_>) -> Result<Option<(String, u16)>, Cause> {
 /// The answers of the Sentinels to one query.
 #[derive(Debug, Default)]
 struct SentinelAnswers {
+    /// The number of configured Sentinels, including those that were skipped.
     asked: usize,
     named: Vec<Primary>,
-    /// The number of Sentinels that do not know the name.
+    /// The number of Sentinels that monitor no primary under the configured name.
     unknown: usize,
     failures: Vec<Cause>,
 }

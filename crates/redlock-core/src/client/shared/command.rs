@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::client::resp::Requests;
 
-/// The name and the arguments of a command. Clones share them.
+/// The name and the arguments of a Redis command. Cloning is cheap, because clones share the bytes.
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "it may have the body of a response")]
 pub struct Command(Arc<Words>);

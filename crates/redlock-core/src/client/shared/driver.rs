@@ -1,21 +1,25 @@
-//! The task of a shared connection. It sends the calls, passes the replies on, and replaces the
-//! connection.
+//! The task behind a `SharedConnection`. It sends the callers' commands, passes the replies on, and
+//! replaces the connection.
 //!
-//! A primary that is cut off keeps accepting writes after a failover, so the connection has to move
-//! to the new primary. A connection notices the failover by itself if Sentinels, a cluster or a
-//! host name reveal it. A connection through a proxy or from a pool can't notice the failover, so
-//! it expires after a fixed age, and its replacement reaches the new primary.
+//! A primary that is partitioned from its replica keeps accepting writes after a failover, so the
+//! connection has to move to the new primary. A connection notices the failover by itself if
+//! Sentinels, a cluster or DNS reveal it. A connection through a proxy or from a pool can't notice
+//! it. So unless Sentinels or a cluster name the primary, each connection expires after a fixed
+//! age, and its replacement reaches the new primary.
 //!
-//! A connection is *silent* if it owes a reply and its server has sent none for `MAX_SILENCE`. A
-//! silent connection gets no further call, even if no new connection works. So long a stall may
-//! have caused a failover, and a record on the old primary would be lost.
+//! A connection is *silent* if a reply is outstanding and its server has sent none for
+//! [`MAX_SILENCE`] (4 s). A silent connection gets no further call, even if no new connection
+//! works. Such a long stall may have caused a failover, and an idempotency record that is written
+//! to the old primary would be lost.
 //!
-//! For the same reason, the first new connection after a silence is discarded. Its handshake may
-//! have waited for the stalled server while the address moved to the new primary. Sentinels and a
-//! cluster reveal that themselves, so under them the connection is kept.
+//! For the same reason, the first new connection after a silence is discarded. It may have
+//! connected to the stalled server and waited there for its handshake, while the address moved to
+//! the new primary. With Sentinels or a cluster the connection is kept, because they would reveal
+//! that failover.
 //!
-//! The driver *abandons* each connection that it gives up, which discards the undelivered calls.
-//! Their callers may undo them over the next connection, so they must not arrive later.
+//! The driver *abandons* each connection that it no longer needs: it makes the operating system
+//! discard the commands that were not delivered yet. A caller may undo a failed command over the
+//! next connection, and the original command must not arrive after that.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -45,8 +49,9 @@ pub(super) const MAX_CALLS: usize = 1024;
 /// then fail, but the attempt continues.
 pub(super) const CONNECT_WAIT: Duration = MAX_CONNECT_DEADLINE;
 
-/// How long calls wait for the replacement of an expired connection. After this time they use the
-/// expired connection, so that an outage of the resolver does not stop them.
+/// How long calls wait for the replacement of an expired connection, counted from the start of the
+/// attempt to connect. After this time they use the expired connection, so that a DNS outage does
+/// not block them.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The shortest time between the starts of two attempts to connect.
@@ -55,17 +60,19 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// The replacement of a connection begins this long before the connection expires.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(1);
 
-/// The pause after a failed attempt to replace a connection. It is also the minimum age at which a
-/// connection is replaced because its server is not the primary, so that such a server causes no
-/// flood of connections.
+/// The pause after a failed attempt to replace a connection.
+///
+/// It is also how old a connection must be before an error such as `READONLY` makes the driver
+/// replace it. Otherwise a server that is not the primary would cause a flood of connections.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection that has owed a reply for this long gets no further call. Its server may have died
-/// without closing it, or may have been replaced.
+/// If a reply is outstanding and none arrives for this long, the connection gets no further call.
+/// Its server may have died without closing the connection, or a replica may have taken over.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 
-/// An attempt to connect that takes this long to fail counts as a silence too. The time decides,
-/// because a pool has its own short time limit, and its error does not tell a timeout from a refusal.
+/// If an attempt to connect takes at least this long to fail, the server counts as silent, so the
+/// next connection is discarded. The duration decides instead of the error, because a pool has its
+/// own short timeout, and its error does not tell a timeout from a refused connection.
 const MAX_REFUSAL_TIME: Duration = Duration::from_millis(500);
 
 /// The interval at which the driver checks its deadlines while a call waits in `Driver::held`.
@@ -78,8 +85,8 @@ const LONG_TICK: Duration = Duration::from_secs(1);
 /// each time it runs, so an old value shows that the driver has stalled.
 pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
-/// The result of a call. `Ok(None)` if it was not sent, because `Call::only` names a connection
-/// that has been replaced.
+/// The result of a call. It is `Ok(None)` if the command was not sent, because `Call::only` names a
+/// connection that has been replaced.
 pub(super) type CallResult = Result<Option<(PipelineId, Reply)>, CallError>;
 
 type ReplySender = oneshot::Sender<CallResult>;
@@ -108,14 +115,15 @@ pub(super) struct Driver {
     stall: Stall,
 }
 
-/// What has happened since the driver last kept a new connection.
+/// Tracks whether the next new connection has to be discarded after a silence (see the module
+/// docs). It returns to `None` when the driver keeps a new connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stall {
     None,
     /// The server was silent, so the next connection is discarded.
     Noticed,
-    /// A connection was discarded. The next one is kept even after another timeout, because a server
-    /// with slow handshakes would otherwise never be used.
+    /// One connection was discarded. The next one is kept even if an attempt to connect times out
+    /// in between, because a server with slow handshakes would otherwise never be used.
     Handled,
 }
 
@@ -124,8 +132,8 @@ struct Pipeline {
     id: PipelineId,
     connection: PrimaryConnection,
     awaited: VecDeque<ReplySender>,
-    /// When the server's current silence began: at its last reply, or at the call that ended an
-    /// idle period.
+    /// The moment from which [`MAX_SILENCE`] counts: the last reply, or the call that ended an idle
+    /// period, whichever is later.
     heard_at: Instant,
     opened_at: Instant,
     /// When the connection expires, after which calls wait for a new connection. It is `None` for a
@@ -189,7 +197,8 @@ impl Driver {
     /// connect has finished.
     fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut has_news = false;
-        // Look for silence before reading, because the reply that ends a stall would hide it.
+        // Check for silence before reading. If the server has just answered after a long stall,
+        // reading that reply would reset `heard_at`, and the stall would go unnoticed.
         if let Some(silent) = self.current.take_if(|pipeline| pipeline.is_silent()) {
             self.hint = Hint::Elsewhere;
             self.note_silence();
@@ -240,9 +249,9 @@ impl Driver {
         }
     }
 
-    /// Puts `pipeline` back as the current connection, unless its server has redirected us. If the
-    /// server is not a working primary, the connection expires, provided that it has been open for
-    /// at least [`RETRY_AFTER`].
+    /// Puts `pipeline` back as the current connection, unless its server has answered `MOVED`. If
+    /// `hint` says that the server is not a working primary, the connection also expires at once,
+    /// provided that it has been open for at least [`RETRY_AFTER`].
     fn keep(&mut self, mut pipeline: Pipeline, hint: Hint) {
         match hint {
             Hint::Redirect(_) => {
@@ -261,8 +270,9 @@ impl Driver {
     fn connect_if_due(&mut self) {
         let is_needed = self.held.is_some();
         let is_due = match &self.current {
-            // Replace a connection shortly before it expires. The connections of a pool expire
-            // after a few seconds, so they are replaced only when a call is waiting.
+            // Replace a connection shortly before it expires. A connection from a pool expires
+            // after only a few seconds, so to avoid constant reconnecting, it is replaced only when
+            // a call is waiting.
             Some(pipeline) => {
                 pipeline.expires_within(REPLACEMENT_LEAD)
                     && (is_needed || !self.picker.server().has_pool())
@@ -311,9 +321,9 @@ impl Driver {
                 self.retired.extend(current.replace(pipeline));
             }
             (Err(error), Some(old)) => {
-                // Keep using the old connection until the next attempt. An attempt can end very
-                // late, as after a suspension of the process. The `min` keeps that delay from
-                // extending the life of the old connection.
+                // Keep using the old connection, and try to replace it again after `RETRY_AFTER`. A
+                // failed attempt can end very late, for example if the process was suspended. The
+                // `min` keeps such a delay from extending the life of the old connection.
                 old.expires_at =
                     Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + REPLACEMENT_LEAD);
                 if !std::mem::replace(&mut old.has_warned, true) {
@@ -337,7 +347,8 @@ impl Driver {
         self.held.take().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Sends or refuses a call. Returns the call if it has to wait.
+    /// Sends a call, fails it, or drops it if its caller has stopped waiting. Returns the call if
+    /// it has to wait for a connection that can take it.
     fn dispatch(&mut self, call: Call) -> Option<Call> {
         let waited = match (&self.attempt, self.attempted_at) {
             (Some(_), Some(attempted_at)) => attempted_at.elapsed(),

@@ -1,7 +1,10 @@
 //! A connection that concurrent callers share. The idempotency records of `tower-redlock` use it.
 //!
-//! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and
-//! replaces the connection, and [`route`] decides which server to connect to next.
+//! Callers put their commands into a bounded queue. One task, the [`driver`], sends them, and
+//! replaces the underlying connection when it breaks or expires. [`route`] decides which server to
+//! connect to next.
+//!
+//! A *pipeline* is one underlying connection, with the queue of callers that wait for its replies.
 
 mod command;
 mod driver;
@@ -31,25 +34,27 @@ use crate::config::{CheckedServer, Config, ConfigError, Server};
 /// whether the write took effect.
 const REPLY_WAIT: Duration = Duration::from_secs(120);
 
-/// If the driver task has not run for this long after a call has arrived, the task is replaced. A
-/// task stalls like that if its runtime still exists but runs no tasks, as between two calls of
-/// `block_on`.
+/// If the driver task has not run for this long after a call has arrived, the next call starts a
+/// new driver task. A task stalls like that if its runtime still exists but runs no tasks, such as
+/// a current-thread runtime between two calls of `block_on`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The upper limit for the lifetime of a connection that may go through a proxy, where only
-/// reconnecting reveals a failover. It is half of the default `max_ttl`.
+/// The upper bound of `SharedConnection::age`. It is half of the default `max_ttl`.
 const MAX_AGE: Duration = Duration::from_secs(15);
 
-/// The lower limit for the lifetime of a connection. It leaves time to open the next one.
+/// The lower bound of `SharedConnection::age`. It leaves time to open the next connection before
+/// the current one expires.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
-/// A connection to one server, which is opened at the first call. Dropping it ends its task.
+/// A connection to one server that concurrent callers share. It connects at the first call, and
+/// reconnects when needed. Dropping it ends its background task.
 ///
 /// Only for `tower-redlock`. It is not part of the documented API.
 pub struct SharedConnection {
     server: CheckedServer,
-    /// The lifetime of a connection that may miss a failover, as behind a proxy. Such a connection
-    /// has to be replaced before the new primary ends its quarantine and grants locks.
+    /// How long an underlying connection is used if it may miss a failover. Behind a proxy, for
+    /// example, only a new connection reaches the new primary. The old connection has to be
+    /// replaced before the new primary ends its quarantine and grants locks.
     age: Duration,
     task: Mutex<Option<Task>>,
 }
@@ -62,8 +67,8 @@ struct Task {
     owner: JoinSet<()>,
 }
 
-/// Identifies one of the successive connections of a [`SharedConnection`]. Callers need to tell
-/// them apart, because each new connection may reach another server.
+/// Identifies one of the underlying connections that a [`SharedConnection`] opens over time.
+/// Callers need to tell them apart, because each new connection may reach another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PipelineId(u64);
 
@@ -87,13 +92,14 @@ pub enum Reply {
 pub enum CallError {
     /// The command was not sent, for this reason.
     NotSent(CauseKind, String),
-    /// The command may or may not have run.
+    /// The command may or may not have run, because the connection ended or no reply arrived in
+    /// time. The string gives the reason.
     Lost(String),
     /// The server has answered with an error.
     Server {
         /// The error code of Redis, such as `OOM`.
         code: String,
-        /// The whole error.
+        /// The error message, including the code.
         message: String,
     },
 }
@@ -108,12 +114,12 @@ impl SharedConnection {
         Ok(Self::new(server.check()?, MAX_AGE))
     }
 
-    /// Prepares a connection to the server of a configuration.
+    /// Prepares a connection to the only server of `config`.
     ///
     /// # Errors
     ///
-    /// The configuration does not have exactly one server. The error then gives `fix` as its
-    /// advice.
+    /// Fails unless `config` has exactly one server. The error then gives `fix` as its advice to
+    /// the user.
     pub fn to_server_of(config: &Config, fix: &str) -> Result<Self, ConfigError> {
         let servers: Vec<_> = config.all_groups().flat_map(|group| group.servers()).collect();
         match servers[..] {
@@ -135,7 +141,7 @@ impl SharedConnection {
         (config.max_ttl() / 2).clamp(MIN_AGE, MAX_AGE)
     }
 
-    /// Prepares a connection with the settings of a pool.
+    /// Prepares a connection that `pool` opens, with the address and the credentials of the pool.
     #[cfg(feature = "bb8-redis")]
     #[must_use]
     pub fn through<M>(pool: bb8_redis::bb8::Pool<M>) -> Self
@@ -150,14 +156,15 @@ impl SharedConnection {
         Self { server, age, task: Mutex::default() }
     }
 
-    /// Prepares another connection to the same server. In a cluster, it connects to the owner of
-    /// this key's hash tag.
+    /// Prepares a separate connection to the same server. In a Redis Cluster, it connects to the
+    /// node that owns the hash slot of `key`.
     #[must_use]
     pub fn for_key(&self, key: &str) -> Self {
         Self::new(self.server.for_key(key), self.age)
     }
 
-    /// Whether a pool opens the connection. A pool can't follow the redirects of a cluster.
+    /// Returns `true` if a `bb8` pool opens the connection. Such a connection can't follow the
+    /// `MOVED` redirects of a Redis Cluster.
     #[must_use]
     pub fn has_pool(&self) -> bool {
         self.server.has_pool()
@@ -178,10 +185,11 @@ impl SharedConnection {
         answer.map(|(_, reply)| reply).ok_or_else(|| CallError::Lost("it has no reply".into()))
     }
 
-    /// Runs a command at most once, and also returns the connection that has answered.
+    /// Runs a command at most once, and returns its reply with the id of the underlying connection
+    /// that has answered.
     ///
-    /// If `only` is set, the command may run only on that connection. If that connection has been
-    /// replaced, nothing runs, and the result is `None`.
+    /// If `only` is set, the command may run only on the connection with that id. If that
+    /// connection has been replaced, nothing runs, and the result is `Ok(None)`.
     ///
     /// # Errors
     ///
@@ -195,9 +203,9 @@ impl SharedConnection {
         only: Option<PipelineId>,
         command: &Command,
     ) -> Result<Option<(PipelineId, Reply)>, CallError> {
-        // A node that answers with a redirect has not run the command, so the command can be sent
-        // again. Up to two redirects are followed, because the next connection can reach a wrong
-        // node too if the driver began to open it before the hash slot moved.
+        // A cluster node that answers `MOVED` has not run the command, so the command can be sent
+        // again. Follow up to two redirects: if the driver began to open the next connection before
+        // the hash slot moved, that connection can reach a wrong node too.
         for _ in 0..2 {
             match self.send(only, command).await {
                 Err(CallError::Server { code, .. }) if code == "MOVED" && !self.has_pool() => {}

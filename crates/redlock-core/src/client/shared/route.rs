@@ -1,9 +1,9 @@
 //! Chooses the server to which a `SharedConnection` connects next.
 //!
-//! Usually the next server is the primary, which the client finds as for any other connection. But
-//! the client can't ask a cluster for its primaries if the URL names a single server, or if the
-//! user may not run `CLUSTER NODES`. In those cases, the connection goes to a seed and follows its
-//! `MOVED` replies.
+//! Usually the next server is the primary, which [`Client`] finds as for any other connection. But
+//! `Client` can't find the right node of a Redis Cluster if a plain `redis://` URL names one of its
+//! nodes, or if the user may not run `CLUSTER NODES`. In those cases, the connection goes to a
+//! *seed*, a node that the URL lists, and follows its `MOVED` replies.
 
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ use crate::tasks::reporter;
 /// is short, so that a seed that does not answer leaves time for the others.
 const SEED_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The maximum lifetime of a connection from a pool. It is short, because a pool hides its host
-/// name, so only reconnecting reveals a failover.
+/// The maximum lifetime of a connection from a pool. It is short, because a pool does not reveal
+/// its host name. So DNS can't be watched, and only a new connection reaches the new primary after
+/// a failover.
 const POOL_AGE: Duration = Duration::from_secs(3);
 
 /// Where to connect next, judging by how the server of the last connection has replied or failed to
@@ -39,13 +40,14 @@ pub(super) enum Hint {
 #[derive(Clone)]
 pub(super) struct ServerPicker {
     client: Client,
-    /// The servers to try in turn. Empty while Sentinels or a cluster name the primary.
+    /// The servers to try in turn. Empty if `client` asks Sentinels or a cluster for the primary.
     seeds: Vec<CheckedServer>,
-    /// The node that the last `MOVED` reply has named as the owner of the slot.
+    /// The cluster node that the last `MOVED` reply has named as the owner of the hash slot.
     owner: Option<CheckedServer>,
     has_connected: bool,
-    /// How long a connection to a fixed address is used. The address may belong to a proxy, where
-    /// only reconnecting reveals a failover.
+    /// How long a connection is used if neither Sentinels nor a cluster name the primary. The
+    /// address may belong to a proxy, behind which only a new connection reaches the new primary
+    /// after a failover.
     age: Duration,
 }
 
@@ -77,8 +79,8 @@ impl ServerPicker {
                 *hint = Hint::Redirect(node.into())
             }
             ("MOVED" | "READONLY" | "CLUSTERDOWN" | "MASTERDOWN", _) => *hint = Hint::Elsewhere,
-            // `ASK` is deliberately not followed: the target of a slot migration would report a key
-            // that has not moved yet as missing.
+            // `ASK` is deliberately not followed. While a hash slot migrates, the target node would
+            // report a key that has not moved yet as missing.
             _ => {}
         }
     }
@@ -117,8 +119,9 @@ impl ServerPicker {
         }
     }
 
-    /// Checks whether the first seed that answers refuses `CLUSTER NODES`. If so, switches to
-    /// following redirects from now on, and returns `true`.
+    /// Sends `CLUSTER NODES` to the seeds until one answers. If that seed rejects the command,
+    /// switches for good to connecting to the seeds and following their redirects, and returns
+    /// `true`.
     async fn fall_back_to_seeds(&mut self) -> bool {
         let seeds = self.client.server.endpoint.seeds().iter();
         let seeds: Vec<_> =
@@ -145,8 +148,8 @@ impl ServerPicker {
         false
     }
 
-    /// The server at the `host:port` of a `MOVED`. If the host is empty or `?`, the host of the
-    /// current seed is used.
+    /// Returns the server at `node`, the `host:port` from a `MOVED` reply. If the host is empty or
+    /// `?`, the host of the current seed is used.
     fn redirected(&self, node: &str) -> Option<CheckedServer> {
         let (host, port) = node.rsplit_once(':')?;
         let host = match (host, &self.seeds.first()?.endpoint) {

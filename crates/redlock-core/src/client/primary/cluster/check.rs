@@ -1,10 +1,11 @@
-//! Keeps checking which cluster node owns the slot of the locks. All connections of a configuration
-//! share one check.
+//! Keeps checking which cluster node owns the hash slot of the locks. All *lock connections* of a
+//! configuration, the connections to the owner that carry its commands, share one check.
 //!
-//! The check has one connection to each primary, and runs on its own thread. The lock connections
-//! that depend on it belong to different runtimes, and a handler that blocks one runtime must not
-//! stop the renewals of the standby. The thread starts with the first lock connection, and ends a
-//! few seconds after the last one has closed.
+//! The check has one connection to each primary, and runs on its own thread, because the lock
+//! connections belong to different runtimes. On the application's runtime, a handler that blocks
+//! would stop the confirmations, just when the watchdog thread needs them to renew that handler's
+//! lock. The thread starts with the first lock connection, and ends a few seconds after the last
+//! one has closed.
 
 use std::collections::{HashMap, HashSet};
 use std::process;
@@ -31,12 +32,13 @@ use crate::clock::{Moment, system_now};
 use crate::config::CheckedServer;
 use crate::tasks::{reporter, run_on_thread};
 
-/// A new connection relies on answers to `CLUSTER NODES` up to this age. It is also the minimum
-/// interval between two queries to the same address.
+/// A new lock connection waits for fresh answers to `CLUSTER NODES` if the last ones are older than
+/// this. It is also the minimum interval between two queries to the same address.
 const MAX_ANSWER_AGE: Duration = Duration::from_millis(100);
 
-/// How long the thread keeps running after the last lock connection has closed. The time is longer
-/// than the pause between two attempts to connect.
+/// How long the thread keeps running after the last lock connection has closed. It is longer than
+/// the pause between two attempts to connect, so that reconnecting does not restart the thread each
+/// time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The checks that are in use, each with the identity of its cluster and the hash slot that it
@@ -45,13 +47,14 @@ static CHECKS: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
 
 type Registered = (Arc<()>, u16, Weak<SharedCheck>);
 
-/// What the latest answers of the nodes say about the owner of the slot.
+/// What the latest answers of the nodes say about the owner of the hash slot.
 #[derive(Debug)]
 pub(super) struct Status {
     /// The owner that a majority names, or the reason why no owner has a majority.
     pub(super) confirmation: Result<Confirmation, Cause>,
-    /// Each relevant node has answered or failed a query that was sent at this moment or later. The
-    /// field is `None` while the first result of some node is missing.
+    /// The send time of the oldest among the latest queries to the nodes that are being asked. So
+    /// each of these nodes has answered or failed a query that was sent at this moment or later.
+    /// `None` while the first result of some node is missing.
     pub(super) complete_since: Option<Moment>,
 }
 
@@ -114,8 +117,9 @@ impl SharedCheck {
         }
     }
 
-    /// Makes the thread ask all nodes whose answers are not recent. Returns the moment since which
-    /// answers count as recent, and a receiver that keeps the thread running.
+    /// Makes the thread ask all nodes whose answers are older than [`MAX_ANSWER_AGE`], and starts
+    /// the thread if it is not running. Returns the moment since which answers count as recent, and
+    /// a receiver of the status, which keeps the thread running.
     pub(super) fn subscribe(
         self: &Arc<Self>,
         cluster: &CheckedServer,
@@ -157,9 +161,9 @@ impl SharedCheck {
         let mut idle: HashMap<Target, KeptConnection> = HashMap::new();
         let mut asked = HashSet::new();
         let mut queries = FuturesUnordered::new();
-        // The earliest time of the next query to each target. These times are stored apart from
-        // `survey.answers`, because that map forgets a target that is no longer asked. The pause
-        // has to apply even if such a target is wanted again.
+        // The earliest time of the next query to each target. These times can't be stored in
+        // `survey.answers`, because that map forgets a target that is no longer asked. A target
+        // that is dropped and soon added again would then be asked without a pause.
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut patience: HashMap<Target, Patience> = HashMap::new();
         let mut ticks = interval(INTERVAL);
@@ -171,9 +175,9 @@ impl SharedCheck {
             // node that knows more.
             idle.retain(|target, connection| match &target.id {
                 None => targets.contains(target) && !survey.is_searching,
-                // After a query has timed out, the other addresses of the node are tried first. The
-                // connection that timed out is kept meanwhile, because those addresses may not
-                // work.
+                // After a query has timed out, the other addresses of the node are tried first.
+                // Keep the connection that timed out until the node answers at one of them, because
+                // they may not work either.
                 Some(id) if connection.is_late() && survey.is_unreached(id, &targets) => true,
                 Some(_) => targets.contains(target),
             });
@@ -234,8 +238,8 @@ struct Survey<'a> {
     answers: Answers,
     /// The last owner that a majority has named.
     owner: Option<Owner>,
-    /// Whether no owner has a majority, or the owner has no working address. The seeds are asked
-    /// while this is set.
+    /// True if no owner has a majority, or the owner has no working address. The seeds are asked
+    /// too while this is set.
     is_searching: bool,
 }
 
@@ -271,7 +275,8 @@ impl Survey<'_> {
         targets
     }
 
-    /// Whether the node with this id is among the `targets`, but has answered at none of them.
+    /// Returns `true` if `targets` has addresses for the node with this `id`, but the node has
+    /// answered at none of them.
     fn is_unreached(&self, id: &str, targets: &HashSet<Target>) -> bool {
         let mut own = targets.iter().filter(|target| target.id.as_deref() == Some(id)).peekable();
         let has_answered =
@@ -279,9 +284,9 @@ impl Survey<'_> {
         own.peek().is_some() && !own.any(has_answered)
     }
 
-    /// Stores the members of the cluster, and warns if none of them was known before. Unknown
-    /// members are not an error, because a cluster that was rebuilt at the same addresses has only
-    /// new node ids.
+    /// Stores the members of the cluster. Logs a warning if they have no node in common with the
+    /// previous members, because the seeds then lead to another cluster. That is not an error,
+    /// because a cluster that was rebuilt at the same addresses also has only new node ids.
     fn remember(&self, members: Vec<Member>) {
         let mut known = self.check.members.lock();
         let is_known = |member: &Member| known.iter().any(|one| one.id == member.id);

@@ -1,24 +1,28 @@
-//! Treats a whole Redis Cluster as one server. All locks are on the *owner*: the node that has the
-//! hash slot of the key prefix. In this module, "the slot" means that hash slot.
+//! Treats a whole Redis Cluster as one server. All locks are on the *owner*: the cluster node that
+//! serves the hash slot of the key prefix. A *seed* is a node that the URL lists.
 //!
-//! Following `MOVED` is not enough, because a primary that is cut off accepts writes for many
-//! seconds after its replica has taken over. So the rules of [Sentinels](super::sentinel) apply,
-//! and the primaries of the cluster play the part of the Sentinels:
+//! Following `MOVED` is not enough, because a partitioned primary accepts writes for many seconds
+//! after its replica has taken over. So the rules of [Sentinels](super::sentinel) apply, and the
+//! primaries of the cluster play the part of the Sentinels:
 //!
 //! 1. A connection is used only while a majority of the primaries has named its node as the owner
-//!    within [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time,
-//!    because the previous owner may grant locks for that long (`model --mutant M62`).
-//! 2. The config epoch of the owner serves as the epoch of the failover, so each new config epoch
-//!    begins a quarantine. A node that loses the slot and gets it back lacks the locks that were
+//!    within the last [`LEAVING_TIME`](crate::config::LEAVING_TIME) (3 s). A previous owner may
+//!    thus grant locks for that long, so the quarantine of the new owner is longer by the same time
+//!    (`model --mutant M62`).
+//! 2. The config epoch of the owner serves as the failover epoch, so each new config epoch begins a
+//!    quarantine. A node that loses the hash slot and gets it back lacks the locks that were
 //!    granted in between, and only its new config epoch reveals this (`model --mutant M63`).
-//! 3. The uptime of a node never shortens its quarantine, because another node had the slot before
-//!    (`model --mutant M64`). This holds for every connection that has the epoch of a failover.
+//! 3. The uptime of a node never shortens its quarantine, because another node may have granted
+//!    locks in the hash slot until just now (`model --mutant M64`). The same holds for every
+//!    connection that has a failover epoch, so also with Sentinels.
 //!
-//! No connection sends `ASKING` (`model --mutant M65`). While the slot migrates, the source answers
-//! a new key with `ASK` and the target with `MOVED`, so nobody gets a lock.
+//! No connection sends `ASKING` (`model --mutant M65`). While the hash slot migrates, the source
+//! node answers a command for a new key with `ASK`, and the target node answers it with `MOVED`. So
+//! nobody gets a lock until the migration has ended.
 //!
-//! [`check`] sends a [`query`] to each primary once a second. Each answer is a [`view`], and
-//! [`tally`] counts them. [`routes`] finds the address of each node.
+//! [`check`] sends a [`query`] to each primary once a second. Each answer is a [`view`] of the
+//! cluster, and [`tally`] counts which owner the views name. [`routes`] finds the address of each
+//! node.
 
 mod check;
 mod query;
@@ -43,12 +47,12 @@ use crate::client::connection::Connection;
 use crate::client::lookup::blame_resolver;
 use crate::config::{CheckedServer, NodeAddress};
 
-/// How long a new connection waits to learn the owner of the slot. The time is enough even if one
-/// seed and then one primary time out.
+/// How long a new connection waits to learn the owner of the hash slot. The time is enough even if
+/// the query to one seed and then the query to one primary time out.
 const DEADLINE: Duration = Duration::from_secs(4);
 
 /// The warning about a cluster of one shard. Its only primary is a majority by itself, and so
-/// confirms itself even when it is cut off.
+/// confirms itself as the owner even in a network partition.
 const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against a primary that is cut off while its \
                          replica takes over, and two processes can then hold the same lock. Use three shards or more.";
 
@@ -57,7 +61,7 @@ const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against 
 const FULL_COVERAGE: &str = "If one of them fails, all locks stop, \
                              unless `cluster-require-full-coverage` is `no`. Add replicas.";
 
-/// Finds the node that owns the slot. Returns the check that ends a connection when the owner
+/// Finds the node that owns the hash slot. Returns the check that ends a connection when the owner
 /// changes, and the node itself.
 pub(in crate::client) async fn locate(
     check: &Arc<SharedCheck>,
@@ -99,15 +103,16 @@ pub(in crate::client) async fn locate(
     Ok((PrimaryCheck::new(Source::Cluster(primary), confirmed, watching), node))
 }
 
-/// The cluster node that owns the slot, and that a new connection therefore has to reach.
+/// The cluster node that owns the hash slot, and that a new connection therefore has to reach.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct OwnerNode(Target);
 
 impl OwnerNode {
-    /// Fails unless `connection` has reached the owner of the slot, judged by its node id.
+    /// Fails unless the node that `connection` has reached has the node id of the owner.
     ///
-    /// One address may connect to several nodes. A previous owner that is cut off would still grant
-    /// locks, and the confirmations of the new owner would keep that connection open.
+    /// One address may lead to several nodes, so the connection could have reached a previous owner
+    /// that is partitioned and still grants locks. Its `PrimaryCheck` would not end it, because the
+    /// majority keeps confirming the new owner, which the check takes to be the connected node.
     pub(in crate::client) async fn check(
         &self,
         node: &CheckedServer,
@@ -124,8 +129,10 @@ impl OwnerNode {
 }
 
 /// Calls `on_confirmation` each time a majority confirms `owner`. When a majority names another
-/// owner, returns the reason to end the connection. Every new status wakes the task of the
-/// connection, so that the task also notices when confirmations are missing.
+/// owner, returns the reason to end the connection.
+///
+/// Every new status wakes the task of the connection, even a status without a majority. That lets
+/// `PrimaryCheck::poll` notice when the last confirmation has become too old.
 async fn follow(
     mut status: watch::Receiver<Status>,
     owner: Owner,
@@ -156,7 +163,8 @@ pub(crate) struct ClusterFacts {
 }
 
 impl SharedCheck {
-    /// Returns the facts about the cluster, or `None` unless a majority names an owner of the slot.
+    /// Returns the facts about the cluster, or `None` unless a majority names an owner of the hash
+    /// slot.
     pub(in crate::client) fn facts(&self, cluster: &CheckedServer) -> Option<ClusterFacts> {
         let confirmation = self.confirmation()?;
         let warning = confirmation.is_unprotected().then(|| ("one shard", ONE_SHARD.to_owned()));
@@ -182,8 +190,8 @@ impl SharedCheck {
     }
 }
 
-/// For verification: tallies these replies to `CLUSTER NODES`, and returns the id of the owner that
-/// they confirm. The flag beside each reply says whether it came from a seed.
+/// For fuzzing: tallies these replies to `CLUSTER NODES`, and returns the id of the owner that they
+/// confirm. The flag beside each reply is `true` if the reply came from a seed.
 #[cfg(feature = "__verify")]
 pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) -> Option<String> {
     let answers = (1..=u16::MAX).zip(replies).map(|(port, (is_seed, text))| {

@@ -59,9 +59,9 @@ pub(super) async fn ask(
     }
 }
 
-/// Returns the addresses of a seed whose host name resolves to several, so that each address can be
-/// asked separately. A connection to the host name would take the first address that accepts it,
-/// even if the node there hangs or has not joined the cluster.
+/// Returns the IP addresses of a seed whose host name resolves to several, so that each address can
+/// be asked separately. Otherwise returns an empty list. A connection to the host name would go to
+/// whichever address accepts first, even if the node there hangs or has not joined the cluster.
 async fn other_addresses_of(seed: &CheckedServer) -> Vec<NodeAddress> {
     let all = addresses(seed).await.ok().filter(|all| all.len() > 1).unwrap_or_default();
     let all = all.into_iter().take(MAX_SEED_ADDRESSES);
@@ -77,7 +77,7 @@ pub(super) async fn view_of(
     connection.requests().command(2).arg("CLUSTER").arg("NODES");
     let reply = connection.reply().await?;
     let view = decode_view(reply, node, address)?;
-    // The address may have passed to another node, even to a node of another cluster.
+    // The address may have been reassigned to another node, even to a node of another cluster.
     if id.as_ref().is_some_and(|id| *id != view.myself) {
         return Err(Cause::other("another node answers at this address"));
     }

@@ -1,5 +1,5 @@
-//! Chooses the addresses at which a node is asked, and the address that lock connections use. This
-//! module does no I/O.
+//! Chooses the addresses at which a cluster node is asked for `CLUSTER NODES`, and the address that
+//! connections for lock commands use. This module does no I/O.
 //!
 //! A node is identified by its id, because its address is uncertain. After a restart at another IP
 //! address, a node still lists its previous address in its own `CLUSTER NODES`. Behind a forwarded
@@ -18,7 +18,8 @@ use crate::config::NodeAddress;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Target {
     pub(super) address: NodeAddress,
-    /// The id of the node that has to answer. `None` for a seed, where any node may answer.
+    /// The id of the node that has to answer. `None` for a seed (an address from the URL), where
+    /// any node may answer.
     pub(super) id: Option<String>,
 }
 
@@ -28,7 +29,8 @@ pub(super) struct Answer {
     /// When the query was sent. `view` is at least this recent.
     pub(super) sent_at: Moment,
     pub(super) view: Result<View, Cause>,
-    /// The addresses of a seed whose host name has several. Each may belong to another node.
+    /// If the target is a seed whose host name resolves to several IP addresses, these addresses.
+    /// Each may belong to a different node.
     pub(super) other_addresses: Vec<NodeAddress>,
 }
 
@@ -50,11 +52,12 @@ impl<'a> Routes<'a> {
         Self { answers, reached: reached.collect() }
     }
 
-    /// Returns the targets of the next queries for `member`. If the member has answered at an
-    /// address, that address is the only target.
+    /// Returns the targets of the next queries for `member`. If the member has answered at one of
+    /// its possible addresses (see [`to_try`](Self::to_try)), that address is the only target.
     ///
     /// Otherwise the targets are its possible addresses up to and including the first untried one,
-    /// so that each failure adds one address. The seeds at which the member has answered are added
+    /// so that each failure adds one address. For example, if the addresses are A, B and C, and A
+    /// has failed, the targets are A and B. The seeds at which the member has answered are added
     /// too.
     pub(super) fn targets_of(&self, member: &Member) -> Vec<Target> {
         if let Some(&reached) = self.reached.get(&*member.id) {
@@ -105,7 +108,8 @@ impl<'a> Routes<'a> {
         (has_failed && !self.reached.contains_key(&*member.id)).then_some(target.address)
     }
 
-    /// A copy of `member` whose addresses begin with the one at which it has answered, if any.
+    /// Returns a copy of `member` to store for later searches. If the member has answered at an
+    /// address, the copy lists that address first.
     pub(super) fn to_remember(&self, member: &Member) -> Member {
         let mut member = member.clone();
         if let Some(reached) = self.reached.get(&*member.id) {
@@ -142,8 +146,10 @@ impl<'a> Routes<'a> {
     /// node behind such a seed announces the same port number on another host, but has answered
     /// only at the seed's address.
     ///
-    /// The ports of the other nodes are tried only on the host of such a seed. On any other host,
-    /// those ports may belong to a stranger, who must not get our credentials.
+    /// For example, if the node behind the seed `localhost:7000` announces `172.17.0.2:7000`, then
+    /// a node that announces `172.17.0.3:7001` is also tried at `localhost:7001`. Ports are guessed
+    /// like this only on the host of such a seed. On any other host, they may belong to an
+    /// unrelated server, which must not get our credentials.
     fn seeds_with_another_host(&self) -> impl Iterator<Item = &'a NodeAddress> {
         self.seeds().filter_map(|(Target { address: seed, .. }, view)| {
             let own = &view.member(&view.myself)?.addresses;
@@ -170,7 +176,7 @@ fn views(answers: &Answers) -> impl Iterator<Item = (&Target, &View)> {
 mod tests {
     use super::*;
 
-    /// The addresses of the nodes `a` and `b`, as some node knows them.
+    /// The addresses of the nodes `a` and `b`, before and after `a` has moved.
     const BEFORE: [&str; 2] = ["old:1", "b:2"];
     const MOVED: [&str; 2] = ["new:1", "b:2"];
 
@@ -197,7 +203,8 @@ mod tests {
         answers.insert(target(address, Some("a")), answer(Err(Cause::other("no route"))));
     }
 
-    /// The addresses at which `a` is asked, and after the arrow the one for connections.
+    /// Formats the addresses at which `a` is asked. After an arrow follows the result of
+    /// `address_of`.
     fn plan(answers: &Answers) -> String {
         let routes = Routes::of(answers);
         let a = &view("a", BEFORE).members[0];

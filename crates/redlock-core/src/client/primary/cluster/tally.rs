@@ -1,5 +1,6 @@
-//! Counts the latest answers of the nodes, to find the owner that a majority of the primaries
-//! names, and the nodes to ask next. This module does no I/O, and reads no clock.
+//! Counts the latest answers of the cluster nodes, to find the owner of the hash slot that a
+//! majority of the primaries names, and the nodes to ask next. This module does no I/O, and reads
+//! no clock.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -15,7 +16,7 @@ use crate::config::NodeAddress;
 const MAX_REASONS: usize = 4;
 
 /// The node that owns the hash slot of the locks. The same node with another config epoch counts as
-/// another owner, because the node may have lost the slot in between.
+/// another owner, because the node may have lost the hash slot in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
     pub(super) id: String,
@@ -26,7 +27,7 @@ pub(super) struct Owner {
 #[derive(Clone, Debug)]
 pub(super) struct Confirmation {
     pub(super) owner: Owner,
-    /// The time of the oldest query among the answers that form the majority.
+    /// The send time of the oldest query among the answers that form the majority.
     pub(super) at: Moment,
     /// The address at which the owner itself has answered, or the reason why it has not.
     pub(super) address: Result<NodeAddress, Cause>,
@@ -38,14 +39,15 @@ pub(super) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Whether the cluster has a single shard, with a replica. The only primary then confirms
-    /// itself as the owner, and would keep doing so if it were cut off and its replica took over.
+    /// Returns `true` if the cluster has a single shard, with a replica. The only primary then
+    /// confirms itself as the owner, and would keep doing so if its replica took over in a network
+    /// partition.
     pub(super) fn is_unprotected(&self) -> bool {
         self.shards == 1 && self.bare_shards == 0
     }
 }
 
-/// A node that at least one answer names as the owner of the slot.
+/// A node that at least one answer names as the owner of the hash slot.
 struct Candidate<'a> {
     owner: &'a Member,
     /// The view that says which nodes are primaries. A majority of these primaries has to name the
@@ -74,10 +76,10 @@ impl<'a> OwnerTally<'a> {
                 candidate.owner = owner;
                 candidate.view = view;
             }
-            // A primary that has marked the owner as failed does not confirm that owner. Such a
-            // primary may already have voted for a replica, and may learn the result of the
-            // election much later. Until then, that primary and the replaced owner could form a
-            // majority.
+            // If a primary has marked the owner as failed, its answer is no vote for that owner. It
+            // may already have voted for a replica in the cluster's election, and may learn the
+            // result much later. If its answer counted until then, it could form a majority with
+            // the replaced owner, which still names itself.
             if view.is_of_primary && !owner.has_failed {
                 let vote = candidate.votes.entry(&view.myself).or_insert(answer.sent_at);
                 *vote = answer.sent_at.max(*vote);
@@ -90,8 +92,9 @@ impl<'a> OwnerTally<'a> {
         }
     }
 
-    /// Returns the owner, or the reason why there is none. If each side of a partition has a
-    /// majority by its own list of primaries, the larger epoch wins, as it does in the cluster.
+    /// Returns the owner that a majority names, or the reason why there is none. If each side of a
+    /// network partition has a majority by its own list of primaries, the owner with the larger
+    /// config epoch wins, as it does in the cluster.
     pub(super) fn confirmation(&self, slot: u16) -> Result<Confirmation, Cause> {
         if self.has_several_clusters() {
             return Err(Cause::other(
@@ -176,8 +179,8 @@ impl<'a> OwnerTally<'a> {
         let may_pass = failures.clone().any(|failure| !failure.kind.is_permanent());
         let failures = failures.filter(|failure| !(may_pass && failure.kind.is_permanent()));
         let kind = kind_without_majority(failures, self.answers.len(), kind);
-        // Suggest more seeds only if no node has answered and the failure is temporary. A wrong
-        // login, for example, would fail on every seed.
+        // Suggest more seeds only if no node has answered and the failure is temporary. Wrong
+        // credentials, for example, would fail on every seed.
         let needs_seeds =
             !kind.is_permanent() && reasons.iter().all(|(has_answered, _)| !has_answered);
         let fact = if needs_seeds { fact + "; list several nodes in the URL" } else { fact };
@@ -187,9 +190,10 @@ impl<'a> OwnerTally<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns when a majority of the primaries last named this candidate as the owner. That is the
-    /// send time of the oldest query in the most recent majority. Returns `None` without a
-    /// majority.
+    /// Returns when a majority of the primaries last named this candidate as the owner, or `None`
+    /// without a majority. That time is the send time of the oldest query in the most recent
+    /// majority. For example, if all three primaries named it, in queries sent at seconds 1, 2 and
+    /// 3, the result is second 2.
     fn confirmed_at(&self) -> Option<Moment> {
         let votes = self.view.primaries().filter_map(|primary| self.votes.get(&*primary.id));
         let mut votes: Vec<Moment> = votes.copied().collect();
@@ -198,9 +202,10 @@ impl Candidate<'_> {
     }
 }
 
-/// Ranks the views that name the same owner, to choose whose list of primaries defines the
-/// majority. It prefers the view of a primary, then the view that demands the largest majority,
-/// then the view that knows the most failovers.
+/// Ranks the views that name the same owner. The list of primaries in the highest-ranking view
+/// defines the majority. The view of a primary ranks first, then the view with the most primaries,
+/// which demands the largest majority. Last comes the sum of the config epochs, which is larger in
+/// a view that knows of more failovers.
 fn authority(view: &View) -> (bool, usize, u128) {
     let epochs = view.primaries().map(|primary| u128::from(primary.epoch)).sum();
     (view.is_of_primary, view.primaries().count(), epochs)
@@ -222,8 +227,8 @@ mod tests {
     use super::super::routes::Answer;
     use super::*;
 
-    /// Lists of primaries. The first one owns slot 0, and has the epoch after the colon. `!` marks
-    /// a failed node.
+    /// Lists of primaries, by node id. The first one owns hash slot 0. A number after a colon is a
+    /// config epoch, and a leading `!` marks a failed node.
     const BEFORE: &str = "a:1 b c";
     const AFTER: &str = "d:4 b c";
 
@@ -259,6 +264,7 @@ mod tests {
         Answer { sent_at: at(second), view, other_addresses: Vec::new() }
     }
 
+    /// Builds the answers from pairs of a node id and the list of primaries that this node reports.
     /// The first node was asked at second 1, the next one at second 2, and so on.
     fn answers(views: &[(&str, &str)]) -> Answers {
         let answer = |(second, (id, primaries)): (u64, &(&str, &str))| {

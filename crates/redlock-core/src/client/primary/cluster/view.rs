@@ -16,7 +16,7 @@ pub(super) struct View {
     pub(super) myself: String,
     /// Whether the node that answered is a [primary](Member::is_primary).
     pub(super) is_of_primary: bool,
-    /// The member that serves the slot.
+    /// The member that serves the hash slot of the locks.
     pub(super) owner: Option<Member>,
 }
 
@@ -27,8 +27,8 @@ pub(super) struct Member {
     /// The addresses that the node announces, in the order in which to try them. The list may be
     /// empty in a cluster of a single node.
     pub(super) addresses: Vec<NodeAddress>,
-    /// Whether the node is a primary that serves a slot. Only such nodes vote in the elections of
-    /// the cluster.
+    /// True if the node is a primary that serves at least one hash slot. Only such nodes vote in
+    /// the elections of the cluster.
     pub(super) is_primary: bool,
     /// If the node is a replica, the id of its primary.
     pub(super) replica_of: Option<String>,
@@ -38,7 +38,8 @@ pub(super) struct Member {
 }
 
 impl View {
-    /// Reads the reply of a node. `None` if the reply is no list of nodes.
+    /// Parses a reply to `CLUSTER NODES`, and finds the owner of the hash slot `slot`. Returns
+    /// `None` if `text` is not such a reply.
     pub(super) fn parse(text: &str, slot: u16, has_tls: bool) -> Option<Self> {
         let mut members = Vec::new();
         let mut myself = None;
@@ -50,8 +51,8 @@ impl View {
                 return None;
             };
             let has_flag = |flag: &str| flags.split(',').any(|one| one == flag);
-            // Skip the words in brackets. They describe migrations of slots, and during a migration
-            // the source node is still the owner.
+            // Skip the words in brackets, such as `[200->-b]`. They describe migrations of hash
+            // slots, and during a migration the source node is still the owner.
             let slots = slots.iter().filter(|slots| !slots.starts_with('['));
             let slots: Vec<(u16, u16)> = slots.map(|slots| range(slots)).collect::<Option<_>>()?;
             let member = Member {
@@ -96,7 +97,8 @@ impl View {
     }
 }
 
-/// Parses a single slot such as `5`, or a range such as `0-5460`, into its first and last slot.
+/// Parses a single hash slot such as `5`, or a range such as `0-5460`, into its first and last hash
+/// slot.
 fn range(slots: &str) -> Option<(u16, u16)> {
     let (from, to) = slots.split_once('-').unwrap_or((slots, slots));
     Some((from.parse().ok()?, to.parse().ok()?))

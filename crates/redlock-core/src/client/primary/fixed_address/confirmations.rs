@@ -1,4 +1,6 @@
-//! What a process knows about the replicas of a primary, and since when none can have taken over.
+//! Tracks the replicas of a primary, and the latest time at which none of them had taken over.
+//!
+//! The [parent module](super) explains probes, and the two kinds of confirmation.
 
 use std::time::Duration;
 
@@ -6,37 +8,44 @@ use crate::client::server_info::ServerInfo;
 use crate::clock::Moment;
 use crate::config::LEAVING_TIME;
 
-/// The oldest proof that counts. The quarantine of a promoted replica is longer by this time.
+/// How long a confirmation lets votes count. A previous primary can thus grant locks for this long
+/// after a failover, so the quarantine of a promoted replica is longer by the same time.
 pub(super) const MAX_CONFIRMATION_AGE: Duration = LEAVING_TIME;
 
-/// `INFO` subtracts whole seconds from each other, so a replica may be silent for up to this much
-/// longer than its lag says.
+/// How much longer a replica may have been silent than its `lag` in `INFO` says. Redis computes the
+/// lag from timestamps in whole seconds, so `lag=0` can mean almost a second.
 const MAX_LAG_ERROR: Duration = Duration::from_secs(1);
 
-/// A replica that has been missing for this long counts as removed, if probes still reach its
-/// primary. An address would have moved to the replica by then.
+/// If a probe still reaches the primary when a replica has been missing for this long, the replica
+/// counts as removed. Had it been promoted, the address would lead to it by then.
 const MIN_ABSENCE_OF_REMOVED: Duration = Duration::from_secs(600);
 
-/// The proofs that no replica has taken over from one primary.
+/// The evidence that no replica has taken over from one primary.
 #[derive(Debug)]
 pub(super) struct Confirmations {
-    /// Whether the server shows a sign of replication, or misses a replica.
+    /// True if the server's votes need a confirmation: it shows a sign of replication (a replica, a
+    /// backlog, an earlier promotion or a changed replication id), or a known replica is missing.
     can_fail_over: bool,
     /// The replication id that the server had when it last showed no sign of replication.
     replication_id: Option<Box<str>>,
-    /// The largest number of replicas that were online at once. A primary that is cut off stops
-    /// listing its replicas (`model --mutant M140`).
+    /// The number of replicas to expect: the most that were online at once, not counting removed
+    /// ones. It has to be remembered, because a partitioned primary stops listing its replicas, and
+    /// would then seem to have heard from all of them (`model --mutant M140`).
     replicas: usize,
-    /// How often replicas had connected when that was last read. `None` after a removal, because
-    /// the connections of the removed replica must not count again.
+    /// The number of `PSYNC` calls at the last read. An increase shows that a replica has
+    /// connected. After a replica was removed, it is `None`, so that the next read only sets a new
+    /// baseline, and the calls of the removed replica don't count again.
     connections_of_replicas: Option<u64>,
-    /// Since when fewer than `replicas` are online.
+    /// Since when fewer replicas than `replicas` have been online. `None` while all are online.
     missing_since: Option<Moment>,
-    /// For how long a replica had at most been silent at the last read. `None` if one was missing.
+    /// The result of `silence_of` at the last read: how long the slowest replica may have been
+    /// silent, or `None` if a replica was missing.
     silence: Option<Duration>,
-    /// When the last probe of any process began that has reached the server.
+    /// The start time of the last probe that has reached the server. It may be a probe of another
+    /// process, known from the probe key.
     probed_at: Moment,
-    /// When the server had last heard from all of its replicas.
+    /// The latest time at or after which the server is known to have heard from each of its
+    /// replicas.
     heard_at: Moment,
 }
 
@@ -69,20 +78,24 @@ impl Confirmations {
         self.replicas > 0
     }
 
-    /// Whether a replica was missing or late at the last read, so that only probes are proofs.
+    /// Returns `true` if, at the last read, a replica was missing or may have been silent for
+    /// [`MAX_CONFIRMATION_AGE`]. Only probes can then confirm the primary.
     pub(super) fn misses_a_replica(&self) -> bool {
         self.silence.is_none_or(|silence| silence >= MAX_CONFIRMATION_AGE)
     }
 
-    /// Whether a vote counts that the server has given at `now` or earlier.
+    /// Returns `true` if the votes that the server has cast up to `now` count: either it can't fail
+    /// over, or its latest confirmation is younger than [`MAX_CONFIRMATION_AGE`].
     pub(super) fn hold_at(&self, now: Moment) -> bool {
         !self.can_fail_over || now.since(self.probed_at.max(self.heard_at)) < MAX_CONFIRMATION_AGE
     }
 
-    /// Whether the votes count that the server has given before it wrote this `INFO replication`.
+    /// Returns `true` if `info`, a reply to `INFO replication`, confirms the votes that the server
+    /// cast before that reply. It does if all expected replicas are online, and none may have been
+    /// silent for longer than [`MAX_CONFIRMATION_AGE`].
     ///
-    /// That section alone does not show a replica that has come and gone unseen, so it proves
-    /// nothing for a server without a known replica.
+    /// Returns `false` if no replica is known. A replica may have attached and been promoted
+    /// between two reads, and the section `replication` alone would not list it.
     pub(super) fn hold_with(&self, info: &ServerInfo) -> bool {
         let silence = self.silence_of(&info.lags_of_replicas());
         self.knows_a_replica() && silence.is_some_and(|silence| silence <= MAX_CONFIRMATION_AGE)
@@ -93,18 +106,19 @@ impl Confirmations {
         self.probed_at = self.probed_at.max(began);
     }
 
-    /// Whether this replication id is the first sign of replication.
+    /// Returns `true` if the server has shown no replication so far, but its replication id has
+    /// changed. Redis changes the id when a first replica attaches.
     pub(super) fn is_news(&self, replication_id: &str) -> bool {
         !self.can_fail_over && self.replication_id.as_deref() != Some(replication_id)
     }
 
-    /// Records that the server may have got a first replica.
+    /// Records that a first replica may have attached, so that votes need a confirmation.
     pub(super) const fn suspect_a_replica(&mut self) {
         self.can_fail_over = true;
     }
 
-    /// Records the answer to an `INFO` that was sent at `sent_at`. It has the section `replication`,
-    /// and may have `commandstats`.
+    /// Records the reply to an `INFO` that was sent at `sent_at`. `info` must have the section
+    /// `replication`, and may have `commandstats`.
     pub(super) fn update(&mut self, info: &ServerInfo, sent_at: Moment) {
         self.can_fail_over = self.knows_a_replica()
             || info.lists_a_replica()
@@ -123,8 +137,9 @@ impl Confirmations {
     }
 
     fn count_replicas(&mut self, online: usize, connections: Option<u64>, now: Moment) {
-        // A replica may have left before this process could see it. The backlog is no evidence of
-        // that, because a backup leaves one too.
+        // A replica may have attached and disconnected before this process could see it. So expect
+        // at least one replica if the number of `PSYNC` calls has grown. A replication backlog
+        // would not show this, because a backup creates one too.
         if let Some(connections) = connections {
             let earlier = self.connections_of_replicas.replace(connections);
             if earlier.is_some_and(|earlier| connections > earlier) {
@@ -142,15 +157,17 @@ impl Confirmations {
         self.missing_since = None;
     }
 
-    /// For how long a replica has at most been silent. `None` if one is missing.
+    /// Returns how long the slowest replica may have been silent, given the `lags` of the online
+    /// replicas. Returns `None` if fewer replicas are online than expected.
     fn silence_of(&self, lags: &[Duration]) -> Option<Duration> {
         let longest = lags.iter().map(|lag| lag.saturating_add(MAX_LAG_ERROR)).max();
         (lags.len() >= self.replicas).then(|| longest.unwrap_or_default())
     }
 }
 
-/// Whether a process that connects now would depend on its probes. `info` needs the sections
-/// `replication` and `commandstats`.
+/// Returns `true` if `info` shows that a replica is missing or silent, so that a process that
+/// connects now could only confirm the primary by probes. `info` needs the sections `replication`
+/// and `commandstats`.
 pub(crate) fn misses_a_replica(info: &ServerInfo) -> bool {
     let mut confirmations = Confirmations::default();
     confirmations.update(info, Moment::default());
@@ -223,7 +240,7 @@ mod tests {
             (&[FIRST, &syncing], true),
             (&[FIRST, &backup], true),
             (&[BACKLOG], true),
-            // The backlog is freed after an hour.
+            // The replicas still count as missing when Redis frees the backlog after an hour.
             (&[], true),
         ] {
             let mut confirmations = after(&[FIRST, SECOND]);
