@@ -1,17 +1,18 @@
-//! The metrics of a layer that count stopped handlers and shed requests.
+//! The metrics of a layer that count cancelled handlers, and requests that load shedding has
+//! rejected.
 
 use crate::metric::emit;
 
-/// Why a layer stops a handler, or its response stream, halfway.
+/// Why a layer cancels a handler, or its response stream, before it has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CancelReason {
-    /// A lock was lost, or has reached its time limit.
+    /// A lock was lost, or has reached its `max_hold`.
     Lost,
-    /// The handler has outlived its client for too long.
+    /// The handler or stream has run for too long after its client disconnected.
     Abandoned,
-    /// The client has left, and the handler has only a part of its request.
+    /// The client has disconnected, and the request body is truncated.
     TruncatedBody,
-    /// The client has left during a response that may write.
+    /// The client has disconnected during a response stream that may write.
     Stream,
 }
 
@@ -28,7 +29,8 @@ impl CancelReason {
         }
     }
 
-    /// `lock` is the name of the layer.
+    /// Adds `handlers` to the count of cancellations with this reason. `lock` is the name of the
+    /// layer.
     pub(super) fn count(self, lock: &'static str, handlers: u64) {
         let lock = lock_label(lock);
         let reason = self.label();
@@ -39,7 +41,8 @@ impl CancelReason {
     }
 }
 
-/// Counts the requests that a route refuses because of its abandoned handlers.
+/// Adds `requests` to the count of requests that a route has rejected because it has too many
+/// abandoned handlers. `lock` is the name of the layer.
 pub(super) fn count_shed(lock: &'static str, requests: u64) {
     let lock = lock_label(lock);
     emit!(counter!("redlock_shed_total", "lock" => lock).increment(requests));

@@ -11,13 +11,13 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 /// them, and can't see the layers inside its router.
 static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// The background tasks of a layer: handlers that [outlive their request](crate::layer::Disconnect),
-/// and responses that an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still
-/// storing.
+/// The background tasks of a layer: handlers that
+/// [outlive their request](crate::layer::Disconnect), and responses that an
+/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still storing.
 ///
-/// These tasks must finish before the process ends. Otherwise the end of the runtime stops them
-/// halfway, and the layer logs a warning. [`serve`](crate::serve()) waits for them. With another
-/// server, wait for them yourself after the server has stopped:
+/// These tasks must finish before the process ends. Otherwise the shutdown of the runtime cancels
+/// them halfway, and the layer logs a warning. [`serve`](crate::serve()) waits for them. With
+/// another server, wait for them yourself after the server has stopped:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -55,14 +55,15 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// # Ok(()) }
 /// ```
 ///
-/// Closing the [`Redlock`](redlock_core::Redlock) stops the remaining handlers, because their locks
-/// are lost, and leaves their keys to expire. With [`Lost::Continue`](crate::layer::Lost::Continue), the
-/// handlers keep running.
+/// If handlers are still running when the [`Redlock`](redlock_core::Redlock) is closed, they lose
+/// their locks and are cancelled. Their keys stay on the servers until they expire. With
+/// [`Lost::Continue`](crate::layer::Lost::Continue), the handlers keep running instead.
 #[derive(Clone, Default)]
 pub struct Detached {
     tasks: TaskTracker,
-    /// The requests whose handlers would move to a task if they were dropped. With HTTP/2, a server
-    /// can end before it has dropped the requests of its last connection.
+    /// The requests whose handlers would move to a task if the requests were dropped. `finished`
+    /// has to wait for these too, because an HTTP/2 server can return before it has dropped the
+    /// requests of its last connection.
     expected: TaskTracker,
 }
 
@@ -79,8 +80,8 @@ impl Detached {
         self.tasks.is_empty()
     }
 
-    /// Waits until no task is running, and no request of the layer can still move to one. Stop the
-    /// server first, so that no new requests arrive.
+    /// Waits until no task is running, and the layer has no request left whose handler could still
+    /// move to a task. Stop the server first, so that no new requests arrive.
     ///
     /// Add a timeout if handlers may hang.
     ///
@@ -94,18 +95,19 @@ impl Detached {
         self.tasks.wait().await;
     }
 
-    /// Lets [`finished`](Self::finished) wait for a request until the token is dropped.
+    /// Makes [`finished`](Self::finished) wait until the returned token is dropped. This is for a
+    /// request whose handler may still move to a task.
     pub(super) fn expect_handler(&self) -> TaskTrackerToken {
         self.expected.token()
     }
 
-    /// Lets [`all_finished`](Self::all_finished) wait for a response body that is sent under a
-    /// lock.
+    /// Makes `all_finished` wait for a response body that is sent under a lock. `sent` resolves
+    /// when that wait should end.
     pub(super) fn track_body(sent: impl Future<Output = ()> + Send + 'static) {
         ALL.spawn(sent);
     }
 
-    /// Waits until no layer of this process has a running handler, or a response body that is sent
+    /// Waits until no layer of this process has a background task, or a response body that is sent
     /// under a lock.
     #[cfg(feature = "serve")]
     pub(crate) async fn all_finished() {

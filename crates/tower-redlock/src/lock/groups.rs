@@ -1,5 +1,5 @@
-//! Remembers which groups of servers are down, so that the outage of one group does not cancel the
-//! `wait` for the keys of the others.
+//! Remembers which groups of servers are down. Under an `on_unavailable` fallback, requests for the
+//! keys of such a group skip their `wait`. Requests for the keys of healthy groups must still wait.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +12,8 @@ use super::unavailable::has_no_majority;
 
 /// The state of each group by its name, as the requests of one layer have seen it.
 ///
-/// The map is empty if there is only one group, whose outage is that of the layer. It is also empty
-/// during a resharding, when any key may be locked in two groups.
+/// The map is empty if there is only one group, because the layer's `Incidents` already track its
+/// outage. The map is also empty during a resharding, when any key may be locked in two groups.
 pub(super) struct Groups(BTreeMap<String, GroupState>);
 
 #[derive(Default)]
@@ -46,7 +46,8 @@ impl Groups {
 }
 
 impl GroupState {
-    /// Whether a request has found no majority in this group, and none has got a lock there since.
+    /// Returns true if a request has found no majority in this group, and no request has got a lock
+    /// there since.
     pub(super) fn is_down(&self) -> bool {
         self.is_down.load(Ordering::Relaxed)
     }
@@ -55,8 +56,8 @@ impl GroupState {
         match acquired {
             Ok(_) => self.is_down.store(false, Ordering::Relaxed),
             Err(error) if has_no_majority(error) => self.is_down.store(true, Ordering::Relaxed),
-            // Other errors prove nothing. For example, a key that this process holds is refused
-            // without asking the servers.
+            // Other errors don't show whether the group is up. For example, a key that this process
+            // holds is denied without asking the servers.
             Err(_) => {}
         }
     }

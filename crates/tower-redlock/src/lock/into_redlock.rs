@@ -2,9 +2,11 @@
 
 use redlock_core::Redlock;
 
-/// The first argument of a layer: a [`Redlock`], or a [`Config`](redlock_core::Config).
+/// A type that the constructors of the layers accept as their first argument: a [`Redlock`] or a
+/// [`Config`](redlock_core::Config).
 ///
-/// A `Redlock` opens its own connections, so your application can use any Redis client beside it:
+/// A `Redlock` opens its own connections, so the rest of your application is free to use any Redis
+/// client:
 ///
 /// ```
 /// use tower_redlock::redlock_core::{Config, Redlock};

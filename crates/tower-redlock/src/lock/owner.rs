@@ -1,4 +1,9 @@
-//! The layer's side of a scope: it begins the scope, watches its locks, and releases them.
+//! The ownership of a request's locks: begins their scope, watches them, and releases them.
+//!
+//! The *scope* is the time in which one layer holds locks for one request. It lasts while it has an
+//! *owner* ([`ScopeOwner`]) or a *keeper* (`Keeper`). The owners are the layer itself, and each
+//! handler or response stream that may outlive the layer's future. A keeper belongs to a `Locked`
+//! argument.
 
 use std::future::poll_fn;
 use std::mem;
@@ -24,7 +29,8 @@ use crate::{Boundary, BoxFuture};
 pub(super) struct ScopeOwner(Arc<RequestState>);
 
 impl ScopeOwner {
-    /// Begins the scope of a layer. `outer` is the request in the next lock layer further out.
+    /// Begins the scope of a layer. `outer` is the state of the same request in the next outer lock
+    /// layer.
     pub(super) fn new(
         settings: Arc<LockSettings>,
         parts: &Parts,
@@ -52,19 +58,20 @@ impl ScopeOwner {
         !self.0.held().is_empty()
     }
 
-    /// Returns whether the handler of an inner layer also owns these locks.
+    /// Returns true if these locks have another owner, such as the handler of an inner layer.
     pub(super) fn is_shared(&self) -> bool {
         self.0.is_shared()
     }
 
-    /// Returns whether the body of the response is sent under these locks, because of [`Hold::Body`]
-    /// or a `Locked` argument that still lives.
+    /// Returns true if the locks stay held while the response body is sent. That is the case with
+    /// [`Hold::Body`], or while a `Locked` argument is still alive.
     pub(super) fn outlasts_response(&self) -> bool {
         self.settings().hold == Hold::Body || self.0.owners.load(Ordering::Acquire) >= KEEPER
     }
 
     /// Returns a new owner for the locks of each outer layer. A handler that may outlive its
-    /// request keeps these owners, so that those locks stay held even if the outer layers are dropped.
+    /// request keeps these owners, so that those locks stay held even if the futures of the outer
+    /// layers are dropped.
     pub(super) fn around(&self) -> Vec<Self> {
         let own = |outer: &Arc<RequestState>| {
             outer.owners.fetch_add(1, Ordering::Relaxed);
@@ -112,13 +119,17 @@ impl ScopeOwner {
         }
     }
 
-    /// Ends the scope during this call, unless the scope has another owner or a keeper. The returned
-    /// future releases the locks, and waits until the releases are answered or have timed out.
+    /// Ends the scope at once, before the returned future is polled, unless the scope has another
+    /// owner or a keeper. The future releases the locks, and waits until the servers have answered
+    /// or timed out.
     pub(super) fn release(self) -> Boundary<'static, ()> {
         let is_last = self.0.owners.load(Ordering::Acquire) == 1;
         let keep_alive = self.0.held().keep_alive.clone();
         let guards = if is_last { end(&self.0) } else { Guards::new(Vec::new()) };
-        // An outer layer would take the wait after a cut for one of the handler, and keep its keys.
+        // If the request body is truncated and an outer layer holds a lock, release in the
+        // background. After a disconnect, that layer cancels a handler with a truncated body at its
+        // next await. It would mistake this await for one of the handler, and keep its keys for one
+        // TTL.
         let is_awaited = !self.0.is_body_truncated() || !self.0.has_outer_lock();
         Box::pin(async move {
             if is_awaited {
@@ -139,7 +150,8 @@ fn end(request: &RequestState) -> Guards {
     if delays.is_empty() {
         return Guards::new(held.into_guards());
     }
-    // A shutdown has to wait for the request until the task of the release exists.
+    // Keep the request counted until `release_after` has spawned its task, so that a graceful
+    // shutdown can't finish in between.
     let _counted = held.responded();
     let of_layer = Guards::new(held.take_guards_of_layer());
     let others = Guards::new(held.into_guards());
@@ -147,7 +159,8 @@ fn end(request: &RequestState) -> Guards {
     others
 }
 
-/// Releases the guards once all `delays` have ended. Nobody waits for the replies.
+/// Releases the guards once all `delays` have finished. The caller does not wait for the servers'
+/// replies.
 fn release_after(mut delays: Vec<BoxFuture<()>>, guards: Guards, request: &RequestState) {
     let has_runtime = Handle::try_current().is_ok();
     delays.retain_mut(|delay| has_runtime && delay.now_or_never().is_none());
@@ -173,14 +186,16 @@ impl Drop for ScopeOwner {
             // the mutex `held` by then.
             drop(end(&self.0));
         } else if owners % KEEPER == 1 {
-            // Only keepers are left. A shutdown does not wait for them, however the handler has ended.
+            // Only keepers are left, so the handler has returned or was cancelled. In both cases,
+            // stop counting the request, because a graceful shutdown does not wait for keepers.
             let _counted = self.0.held().responded();
         }
     }
 }
 
-/// Keeps the locks of a scope for a `Locked` argument. Unlike a further owner, it is no sign that the
-/// handler goes on in another task.
+/// Keeps the locks of a scope held for as long as a `Locked` argument is alive. Unlike a further
+/// [`ScopeOwner`], a keeper does not count for `is_shared`, because it does not mean that the
+/// handler continues in another task.
 #[cfg(feature = "axum")]
 pub(super) struct Keeper(Arc<RequestState>);
 

@@ -17,13 +17,14 @@ use tokio::time::{Instant, timeout};
 const MAX_WAITERS: usize = 1024;
 
 /// The number of permits in each key's semaphore. If a key allows N holders, each holder takes
-/// `PERMITS / N` permits. `PERMITS` is so large that the permits which this division leaves over
-/// are never enough for one more holder.
+/// `PERMITS / N` permits. For example, an exclusive lock takes all permits, and each of two holders
+/// takes half. `PERMITS` is so large that the remainder of this division is never enough for one
+/// more holder.
 const PERMITS: u32 = 1 << 24;
 
 type RequestsByKey = Mutex<HashMap<Key, Requests>>;
 
-/// The keys that requests of this process hold or wait for. Clones share them.
+/// The keys that requests of this process hold or wait for. All clones share one map.
 #[derive(Clone, Default)]
 pub(super) struct ProcessLocks(Arc<RequestsByKey>);
 
@@ -42,7 +43,8 @@ pub(super) struct ProcessLock {
 }
 
 impl ProcessLocks {
-    /// Locks all of these keys within `wait`, or none. Up to `holders` requests may have a key.
+    /// Locks all of these keys within `wait`, or none. Up to `holders` requests may hold each key
+    /// at the same time.
     pub(super) async fn lock_all(
         &self,
         mut keys: Vec<Key>,

@@ -1,4 +1,4 @@
-//! When a request whose key is locked may try again.
+//! Calculates the `Retry-After` for a request whose key is locked.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -16,15 +16,17 @@ const PART_OF_AGE: u32 = 4;
 /// The number of locked keys whose age a layer remembers.
 const MAX_KEYS: usize = 128;
 
-/// If two requests for a key are refused shortly after each other, the layer assumes that the key
+/// If two requests for a key are denied shortly after each other, the layer assumes that the key
 /// has stayed locked between them. The two requests may be at most `MAX_GAP` plus half of the
-/// lock's estimated age apart.
+/// lock's estimated age apart. For example, for a lock that seems to be 20 s old, they may be 15 s
+/// apart.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
-/// The `Retry-After` of the response to a request whose key is locked, or has no free permit.
+/// How the layer calculates the `Retry-After` header for a request whose key is locked, or whose
+/// semaphore has no free permit.
 ///
-/// The header is missing if the time is unknown. This happens if another program has stored a value
-/// without an expiry under the key.
+/// The header is omitted if the expiry of the key is unknown. This happens if another program has
+/// stored a value without an expiry under the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RetryAfter {
@@ -35,16 +37,18 @@ pub enum RetryAfter {
     /// request has ended, the estimate is 1 second.
     ///
     /// The time grows while one holder keeps the key, so that clients back off from a handler that
-    /// hangs: it is at least a quarter of the lock's age. The layer does not know the age of
+    /// hangs: it is at least a quarter of the lock's age. For example, a lock that has been held
+    /// for 20 seconds gives an estimate of at least 5 seconds. The layer does not know the age of
     /// permits or of another process's lock. In these cases, it estimates the age as the time since
-    /// it began to refuse requests for the key.
+    /// it began to reject requests for the key.
     ///
-    /// The time is never longer than the holder's remaining lease. If the holder does not use this
-    /// library, nothing is estimated, and the time is the whole remaining lease.
+    /// The time is never longer than the time until the holder's lease expires. If the holder does
+    /// not use this library, the layer makes no estimate, and sends the whole time until that
+    /// expiry.
     #[default]
     Estimate,
-    /// The remaining lease of the holder. The holder may renew it, and usually releases the lock
-    /// much earlier.
+    /// The time until the holder's lease expires. The holder may renew the lease, and usually
+    /// releases the lock much earlier.
     Lease,
     /// A fixed time.
     Fixed(Duration),
@@ -77,7 +81,7 @@ impl RetryAfter {
 }
 
 /// Estimates for how long keys have been locked. The servers do not store a lock's age, so the
-/// estimate uses the times at which requests for the keys were refused. The type is a hash table of
+/// estimate uses the times at which requests for the keys were denied. The type is a hash table of
 /// fixed size, in which a colliding key replaces the previous key.
 #[derive(Debug)]
 pub(super) struct LockedKeys {
@@ -85,7 +89,7 @@ pub(super) struct LockedKeys {
     buckets: Box<[Mutex<Option<RefusedRequests>>]>,
 }
 
-/// The consecutive refusals of requests with the same keys.
+/// A series of consecutive requests for the same keys that were all denied.
 #[derive(Clone, Copy, Debug)]
 struct RefusedRequests {
     hash: u64,
@@ -101,14 +105,14 @@ impl Default for LockedKeys {
 }
 
 impl LockedKeys {
-    /// Forgets the refusals for these keys, because a request has just acquired them.
+    /// Forgets the denied requests for these keys, because a request has just acquired the keys.
     pub(super) fn granted(&self, keys: &[Key]) {
         let (hash, bucket) = self.bucket(keys);
         bucket.lock().take_if(|refusals| refusals.hash == hash);
     }
 
     /// Notes that a request has found these keys locked. Returns for how long requests for these
-    /// keys have been refused without interruption.
+    /// keys have been denied without interruption.
     pub(super) fn refused(&self, keys: &[Key]) -> Duration {
         let (hash, bucket) = self.bucket(keys);
         let now = Instant::now();
@@ -128,7 +132,7 @@ impl LockedKeys {
     }
 }
 
-/// The recent times for which a layer has held the locks of a request.
+/// Moving averages of how long a layer has held the locks of its recent requests.
 #[derive(Debug, Default)]
 pub(super) struct HoldTimes(Mutex<Option<HoldTime>>);
 

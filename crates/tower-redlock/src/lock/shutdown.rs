@@ -1,23 +1,27 @@
-//! What all layers and servers of one `Redlock` share, so that a shutdown waits for their requests.
+//! The state that all layers and HTTP servers of one `Redlock` share, so that a graceful shutdown
+//! can wait for their requests.
 //!
 //! A lock layer can start these tasks for a request:
 //!
-//! - **A moved handler** (`lock/run/finish.rs`) finishes a request that was dropped under a lock, with
-//!   `Disconnect::Finish`. It ends with its response, a lost lock, `max_hold` or a cut body, or when
-//!   no older one has returned for 30 seconds. `serve` waits for it.
-//! - **A detached handler** (`lock/handle.rs`) finishes a request whose client has left. Each
-//!   request with `Disconnect::Detach` starts one. It ends with its response, a lost lock or
-//!   `max_hold`, and `serve` waits for it.
-//! - **The tracker of a response body** (`lock/detached.rs`) lets `serve` wait for that body. Each
-//!   response with `Hold::Body` starts one, and it ends with the body.
-//! - **The reader of a response** (`lock/run/stream.rs`) finishes a stream whose client has left.
-//!   It ends with the stream, with a lost lock of its layer or an outer one, or after 1 second.
-//!   The stream of a stored response gets 30 seconds. `serve` waits for it.
-//! - **The discard of a request body** (`lock/unread.rs`) reads the rest of an HTTP/1 upload, so
-//!   that its connection stays usable. The drop of an unread body starts it. It ends with the body,
-//!   after 1 second, or after 16 MiB of a body whose size is unknown.
-//! - **A late release** (`lock/owner.rs`) keeps a request's lock after the request has ended, for
-//!   `LockScope::release_after`. It ends with the futures of that method, or when the lease is lost.
+//! - **A moved handler** (`lock/run/finish.rs`). With `Disconnect::Finish`, this task starts when a
+//!   request that holds a lock is dropped, and runs its handler. It ends when the handler returns,
+//!   loses a lock, reaches `max_hold` or has a truncated request body. It also ends after 30
+//!   seconds in which no older abandoned handler has returned. `serve` waits for it.
+//! - **A detached handler** (`lock/handle.rs`). With `Disconnect::Detach`, each handler runs in
+//!   such a task from the start, so that it survives a disconnect. The task ends when the handler
+//!   returns, loses a lock or reaches `max_hold`. `serve` waits for it.
+//! - **The tracker of a response body** (`lock/detached.rs`) makes `serve` wait for that body. Each
+//!   response that is sent under a lock with `Hold::Body` starts one. It ends with the body, or
+//!   when the client has read nothing for 5 seconds.
+//! - **The reader of a response** (`lock/run/stream.rs`) reads the rest of a stream whose client
+//!   has disconnected. It ends with the stream, when its layer or an outer one loses a lock, or
+//!   after 1 second. The stream of a stored response gets 30 seconds instead. `serve` waits for it.
+//! - **The reader of an unread request body** (`lock/unread.rs`) discards the rest of an HTTP/1
+//!   upload, so that its connection stays usable. It starts when an unread body is dropped. It ends
+//!   with the body, after 1 second, or after 16 MiB of a body whose size is unknown.
+//! - **A delayed release** (`lock/owner.rs`) keeps a request's lock after the request has ended,
+//!   for `LockScope::release_after`. It ends when the futures that were passed to that method have
+//!   finished, or when the lease is lost.
 
 use std::sync::Arc;
 
@@ -39,7 +43,8 @@ pub(crate) struct Shutdown {
     pub(crate) servers: watch::Sender<Servers>,
 }
 
-/// Makes a graceful shutdown wait for a request that acquires or holds a lock, until it is dropped.
+/// Makes a graceful shutdown wait for a request that acquires or holds a lock. The wait ends when
+/// this value is dropped.
 pub(super) struct Counted {
     pub(super) _by_redlock: TaskTrackerToken,
     pub(super) _by_layer: Option<TaskTrackerToken>,

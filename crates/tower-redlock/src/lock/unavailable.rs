@@ -1,5 +1,5 @@
-//! The choice between a 503 and a request without a lock, while no majority of the lock servers
-//! votes.
+//! Chooses between answering 503 and running a request without a lock, while no majority of the
+//! lock servers is available.
 
 use http::{HeaderName, HeaderValue};
 use redlock_core::LockError;
@@ -7,12 +7,12 @@ use redlock_core::status::ServerAnswer;
 
 use super::counters::lock_label;
 
-/// The policy for requests while a majority of the lock servers is unavailable.
+/// What happens to requests while a majority of the lock servers is unavailable.
 ///
 /// By default, such a request gets a 503. For some work, such as refreshing a cache, running twice
-/// is better than not running at all. The other two policies let these requests run. The handler
-/// can read the policy from [`LockScope::fallback`](crate::LockScope::fallback), and the response
-/// has it in the [`Lock-Fallback`](Self::HEADER) header.
+/// is better than not running at all, so `RunUnlocked` and `ThisProcessOnly` let the request run.
+/// When that happens, [`LockScope::fallback`](crate::LockScope::fallback) returns the policy to the
+/// handler, and the response names it in the [`Lock-Fallback`](Self::HEADER) header.
 ///
 /// A server is unavailable while it is down, in quarantine or out of memory, or if its address or
 /// password is wrong. If a majority of the servers reports the key as locked, the policy never
@@ -24,16 +24,19 @@ use super::counters::lock_label;
 /// argument takes that lock. All further locks of the request follow the first: either all are on
 /// the servers, or all use the policy. The policy does not apply in these cases:
 ///
-/// - The handler has begun under a lock. It is stopped when it loses that lock, and
-///   [`LockScope::lock`](crate::LockScope::lock) returns a rejection for a further lock.
-/// - There are several groups of servers, and the request has several keys, or locks a key as a
-///   reader, as a writer or by a permit. The request gets a 503, because some of the groups may
-///   still grant locks.
-/// - Keys are moving to other groups ([`previous`](redlock_core::config::ConfigBuilder::previous)).
+/// - The handler has already begun under a lock on the servers. If it loses that lock in the
+///   outage, it is cancelled. If it asks for a further lock,
+///   [`LockScope::lock`](crate::LockScope::lock) returns a rejection.
+/// - There are several groups of servers, and the request has several keys, or uses a read-write
+///   lock or a semaphore. Such a lock can span groups, and some of them may still grant locks to
+///   other requests. So the request gets a 503.
+/// - Keys are moving to other groups in a resharding, so that
+///   [`previous`](redlock_core::config::ConfigBuilder::previous) is set.
 ///
-/// The policy applies after the request's [`wait`](crate::RedlockLayer::wait). Once a group of
-/// servers is known to be down, the requests for its keys try only once, and do not wait. Requests
-/// that may need several groups do the same during an outage of any group.
+/// A request first tries the servers for its whole [`wait`](crate::RedlockLayer::wait), and only
+/// then uses the policy. Once a group of servers is known to be down, requests for its keys skip
+/// that wait, and try the servers only once. Requests that may need several groups skip the wait
+/// during an outage of any group.
 ///
 /// # Risks
 ///
@@ -42,12 +45,13 @@ use super::counters::lock_label;
 ///
 /// Neither policy gives the handler a fencing token.
 ///
-/// With `RunUnlocked`, a request excludes no other request, even after the servers are back. It can
-/// also run beside a handler that got its lock before the outage, until that handler's lease ends.
+/// With `RunUnlocked`, a request that runs without a lock blocks no other request, even after the
+/// servers are back. It can also run at the same time as a handler that got its lock before the
+/// outage, until that handler's lease ends.
 ///
-/// With `ThisProcessOnly`, these risks remain between the instances of a service. Within one
-/// instance, requests exclude each other before, during and after the outage, if their layers have
-/// this policy and clones of one `Redlock`.
+/// With `ThisProcessOnly`, the same risks exist between different instances of a service. Within
+/// one instance, requests exclude each other before, during and after the outage, provided that
+/// their layers all have this policy and use clones of one `Redlock`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OnUnavailable {
@@ -56,19 +60,19 @@ pub enum OnUnavailable {
     Refuse,
     /// The handler runs without a lock.
     RunUnlocked,
-    /// The handler runs under a lock within this process. Each instance counts permits and readers
-    /// itself.
+    /// The handler runs under an in-process lock, which excludes only the requests of this process.
+    /// The limits of semaphores and the number of readers then apply to each instance separately.
     ///
     /// Requests take these in-process locks even while the servers are available. All kinds of
-    /// locks on a key share one in-process lock, so an ordinary lock also excludes the readers and
-    /// permit holders of its instance. Under [`Hold::Body`](crate::layer::Hold::Body), `max_hold` does not
-    /// free an in-process lock while the client stalls the response.
+    /// locks on a key share one in-process lock, so within an instance, an exclusive lock also
+    /// excludes readers and permit holders. With [`Hold::Body`](crate::layer::Hold::Body), if the
+    /// client stops reading the response, the in-process lock stays held even after `max_hold`.
     ThisProcessOnly,
 }
 
 impl OnUnavailable {
-    /// The response header of a request without a lock on the servers. Its value is `unlocked` or
-    /// `process`.
+    /// The name of the header that marks the response to a request that ran without a lock on the
+    /// servers. Its value is `unlocked` for `RunUnlocked`, and `process` for `ThisProcessOnly`.
     pub const HEADER: HeaderName = HeaderName::from_static("lock-fallback");
 
     const fn name(self) -> &'static str {
@@ -92,7 +96,8 @@ impl OnUnavailable {
         }
     }
 
-    /// Counts requests without a lock on the servers. `lock` is the name of the layer.
+    /// Adds `requests` to the count of requests that ran without a lock on the servers. `lock` is
+    /// the name of the layer.
     pub(super) fn count(self, lock: &'static str, requests: u64) {
         let lock = lock_label(lock);
         crate::metric::emit!(
@@ -102,8 +107,8 @@ impl OnUnavailable {
     }
 }
 
-/// Returns whether fewer than a majority of the servers voted. `is_unavailable` alone does not
-/// prove that: it is also true for a split vote, where another request may hold the key.
+/// Returns true if fewer than a majority of the servers voted. `LockError::is_unavailable` alone
+/// does not show that: it is also true for a split vote, where another request may hold the key.
 pub(super) fn has_no_majority(error: &LockError) -> bool {
     let is_vote = |answer: &ServerAnswer| {
         matches!(answer, ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld)

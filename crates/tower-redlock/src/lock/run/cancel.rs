@@ -1,5 +1,6 @@
-//! Work that is stopped halfway. A statement that it has sent may still run, so its keys stay locked
-//! for one TTL.
+//! Keeps the keys of a handler or response stream that is cancelled halfway, and reports the
+//! cancellation. A database statement that the cancelled work has sent may still be running, so its
+//! keys stay locked for one more TTL.
 
 use std::thread;
 
@@ -15,8 +16,8 @@ use crate::lock::counters::CancelReason;
 use crate::lock::owner::ScopeOwner;
 use crate::lock::request_state::RequestState;
 
-/// A handler that has begun. Dropping this value before its [end](Self::end) means that the handler
-/// was dropped from outside of the layer.
+/// A drop guard for a handler that has begun. If this value is dropped before [`end`](Self::end) is
+/// called, the handler was cancelled by dropping the future that runs it.
 pub(in crate::lock) struct Running<'r> {
     owner: &'r ScopeOwner,
     method: &'r Method,
@@ -28,7 +29,8 @@ impl<'r> Running<'r> {
         Self { owner, method, has_ended: false }
     }
 
-    /// Notes that the handler has returned, or else was stopped because of a lost lock.
+    /// Notes that the handler has ended. `has_returned` is true if it has returned, and false if it
+    /// was cancelled because of a lost lock.
     pub(in crate::lock) fn end(mut self, has_returned: bool) {
         self.has_ended = true;
         let request = self.owner.request();
@@ -42,7 +44,8 @@ impl<'r> Running<'r> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // If the locks have another owner, the work goes on in another task.
+        // If the locks have another owner (`is_shared`), the handler was not cancelled: it
+        // continues in the task of an inner layer.
         if self.has_ended || thread::panicking() || self.owner.is_shared() {
             return;
         }
@@ -54,28 +57,28 @@ impl Drop for Running<'_> {
         let cancel_reason = request.held().cancel_reason;
         match cancel_reason {
             Some(cancel_reason) => report_cancellation(request, cancel_reason, self.method),
-            // The outer layer that has stopped the handler reports it.
+            // An outer layer has cancelled the handler, and that layer reports it.
             None if request.is_cancelling() => {}
             None => warn_of_shutdown(request, self.method),
         }
     }
 }
 
-/// Notes that this layer is about to drop its handler or stream, and keeps the keys. Inner layers then do
-/// not take the drop for a disconnect.
+/// Notes that this layer is about to cancel its handler or response stream, and keeps the keys for
+/// one TTL. Inner layers see `cancel_reason`, and so don't mistake the drop for a disconnect.
 pub(in crate::lock) fn cancel_work(request: &RequestState, cancel_reason: CancelReason) {
     request.held().cancel_reason = Some(cancel_reason);
     keep_keys(request);
 }
 
-/// Keeps the keys of this layer and of the outer ones for one TTL, after work was stopped halfway.
+/// Keeps the keys of this layer and of the outer layers locked for one more TTL.
 fn keep_keys(request: &RequestState) {
     for layer in request.and_outer() {
         Guard::keep_for_ttl(layer.held().guards());
     }
 }
 
-/// Counts and logs that this layer has stopped its handler.
+/// Counts and logs that this layer has cancelled its handler or response stream.
 pub(super) fn report_cancellation(
     request: &RequestState,
     cancel_reason: CancelReason,
@@ -86,7 +89,7 @@ pub(super) fn report_cancellation(
     let keys: Vec<Key> = request.held().keys().cloned().collect();
     let about = settings.about(&keys);
     match cancel_reason {
-        // The rejection of the request is logged instead.
+        // The caller logs the rejection of the request, so no further warning is needed.
         CancelReason::Lost => {}
         CancelReason::Abandoned => warn_if_due!(
             settings.state.last_cancelled,
@@ -115,8 +118,11 @@ pub(super) fn report_cancellation(
     }
 }
 
-/// Logs that an abandoned handler was dropped, unless it goes on in the task of an inner layer. Until
-/// that drop, an inner layer also shares the locks if it polls its handler in place.
+/// Counts and logs that a handler without a lock was cancelled at its `LimitAfterDisconnect`. Does
+/// nothing if the handler continues in the task of an inner layer.
+///
+/// Call this only after the future of the inner service was dropped. Until then, `is_shared` is
+/// also true for an inner layer that polls its handler without a task of its own.
 pub(in crate::lock) fn warn_of_abandoned(owner: &ScopeOwner, method: &Method) {
     if owner.is_shared() {
         return;

@@ -1,4 +1,5 @@
-//! Lets a handler outlive its client, and ends its time.
+//! Lets a handler keep running after its client has disconnected, and cancels it if it takes too
+//! long.
 
 use std::future::{pending, poll_fn};
 use std::pin::Pin;
@@ -43,7 +44,8 @@ impl<T> Future for FinishOnDrop<'_, T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        // The handler is taken out, so that one that has panicked is not moved.
+        // Take the handler out of `self` for the poll. If it panics, `drop` then finds no handler,
+        // and does not move it to a task.
         let Some(mut handling) = self.handling.take() else { return Poll::Pending };
         let polled = handling.as_mut().poll(cx);
         if polled.is_pending() {
@@ -61,14 +63,17 @@ impl<T> Drop for FinishOnDrop<'_, T> {
     }
 }
 
-/// The part of [`FinishOnDrop`] without a type parameter, which an application does not compile.
+/// The part of [`FinishOnDrop`] that has no type parameter, so that it is not compiled again in
+/// each application.
 struct Droppable<'s> {
     request: &'s Arc<RequestState>,
     method: Method,
-    /// The span in which the handler began. An outer layer need not enter it to drop a request.
+    /// The span in which the handler began. It is saved because the current span may be a different
+    /// one when the request is dropped.
     span: Span,
-    /// Lets `Detached::finished` wait for a handler that may move because of an outer layer's lock.
-    /// The layer's own locks are counted when they are acquired.
+    /// Makes `Detached::finished` wait for this request if an outer layer holds a lock, because
+    /// that lock alone can make the handler move to a task. For this layer's locks, `admit` takes
+    /// such a token when it acquires them.
     _counted: Option<TaskTrackerToken>,
 }
 
@@ -85,10 +90,12 @@ impl<'s> Droppable<'s> {
         if fate != Fate::MoveToTask || Handle::try_current().is_err() {
             return;
         }
-        // An inner layer gives the handler no more time than an outer one has left.
+        // If an outer layer has already noticed the disconnect, count from that time. Otherwise
+        // each nested layer would give the handler another `AFTER_DISCONNECT`.
         let disconnected_at = request.disconnected_at().unwrap_or_else(Instant::now);
         request.held().disconnected_at = Some(disconnected_at);
-        // This precedes the task, whose first poll may read the request body on another thread.
+        // Note the drop before the task is spawned. The task may read the request body at once on
+        // another thread, and the body must already know that it may be truncated.
         request.note_drop();
         let finishing: BoxFuture<()> =
             Box::pin(finish(Arc::clone(request), disconnected_at, handling));
@@ -96,7 +103,7 @@ impl<'s> Droppable<'s> {
     }
 }
 
-/// Runs a moved handler until it returns, or has to be stopped.
+/// Runs a handler that was moved to its own task, until it returns or has to be cancelled.
 async fn finish(request: Arc<RequestState>, disconnected_at: Instant, mut handling: BoxFuture<()>) {
     let cancel_reason = tokio::select! {
         biased;
@@ -104,15 +111,19 @@ async fn finish(request: Arc<RequestState>, disconnected_at: Instant, mut handli
         () = end_of_time(&request, disconnected_at) => Some(CancelReason::Abandoned),
     };
     if let Some(cancel_reason) = cancel_reason {
-        // `Running` keeps the keys, unless the handler has returned or goes on in an inner task.
+        // Dropping `handling` below drops its `Running` guard, which reads this reason and keeps
+        // the keys for one TTL. It does not keep them if the handler has already returned, or
+        // continues in the task of an inner layer.
         request.held().cancel_reason = Some(cancel_reason);
     }
     drop(handling);
 }
 
-/// Polls work whose client has disconnected, and returns a reason to stop it if its request body
-/// fails. That may happen before or after the disconnect. Either way the work runs to its next await,
-/// as it would without this layer, so that it can return its error.
+/// Polls a handler or stream whose client has disconnected. Returns `None` when it finishes, or
+/// `TruncatedBody` if the work has to be cancelled because its request body has failed.
+///
+/// The body may fail before or after the disconnect. In both cases, the work first runs to its next
+/// await, as it would without this layer, so that it can return the error.
 pub(super) async fn until_truncated(
     request: &RequestState,
     mut work: Pin<&mut (dyn Future<Output = ()> + Send + '_)>,
@@ -130,8 +141,12 @@ pub(super) async fn until_truncated(
     .await
 }
 
-/// Resolves when the time of an abandoned handler is over. It begins again whenever an older one
-/// returns, because the handler then probably waits behind those, for example for a connection.
+/// Resolves when the timeout of an abandoned handler expires, which is `AFTER_DISCONNECT` after
+/// `since`.
+///
+/// The timeout restarts whenever an older abandoned handler returns, because this handler is then
+/// probably queued behind the older ones, for example for a database connection. So if the client
+/// disconnects at 0 s and the last older handler returns at 20 s, the timeout expires at 50 s.
 async fn end_of_time(request: &RequestState, mut since: Instant) {
     loop {
         sleep_until(since + AFTER_DISCONNECT).await;
@@ -142,15 +157,16 @@ async fn end_of_time(request: &RequestState, mut since: Instant) {
     }
 }
 
-/// The limit of [`Fate::GoOnForLimit`], which begins when the client leaves.
+/// The timeout of [`Fate::GoOnForLimit`], for a handler without a lock. It lasts for the layer's
+/// `max_hold`, and starts when the client disconnects.
 pub(in crate::lock) struct LimitAfterDisconnect {
     limit: Duration,
     disconnected: oneshot::Receiver<()>,
 }
 
 impl LimitAfterDisconnect {
-    /// Returns the limit, and a sender whose drop means that the client has left. Returns `None` if
-    /// the handler has no such limit.
+    /// Returns the timeout, and a sender to keep in the future of the request. Dropping the sender
+    /// signals that the client has disconnected. Returns `None` if the handler has no such timeout.
     pub(in crate::lock) fn of(
         request: &RequestState,
         method: &Method,
@@ -164,22 +180,25 @@ impl LimitAfterDisconnect {
     }
 }
 
-/// Resolves when the limit is over and the request neither has nor awaits a lock.
+/// Resolves when the client has disconnected, `limit` has expired, and the request neither holds
+/// nor awaits a lock. Never resolves if `limit` is `None`.
 pub(super) async fn abandoned(request: &RequestState, limit: Option<LimitAfterDisconnect>) {
     let Some(LimitAfterDisconnect { limit, disconnected }) = limit else { return pending().await };
     _ = disconnected.await;
-    // The box keeps the timer out of the future of each request, which is copied several times.
+    // Box the timer, so that it does not enlarge the future of every request, which is copied
+    // several times.
     Box::pin(not_kept_alive_after(limit, request)).await;
 }
 
 async fn not_kept_alive_after(limit: Duration, request: &RequestState) {
     let keep_alive = request.keep_alive();
-    // `wait` resolves only for a closed tracker, which still hands out tokens.
+    // `TaskTracker::wait` resolves only after `close`. Closing does no harm, because a closed
+    // tracker still hands out tokens.
     keep_alive.close();
     sleep(limit).await;
     while !keep_alive.is_empty() {
-        // The limit begins again when the lock is refused or released, so that the handler can
-        // return by itself.
+        // The request holds or awaits a lock. Restart the timeout once that lock is released or
+        // denied, so that the handler has time to return by itself.
         keep_alive.wait().await;
         sleep(limit).await;
     }

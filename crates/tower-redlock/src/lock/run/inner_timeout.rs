@@ -2,9 +2,9 @@
 //! cancelled.
 //!
 //! A `TimeoutLayer` between the lock layer and the handler drops the handler, and returns a
-//! response or an error. The lock layer can't see that drop, so it has to go by the result. For
-//! example, after a 504 the handler's `UPDATE` may still be running, and the next request must not
-//! read the row yet.
+//! response or an error. The lock layer can't see that drop, so it has to infer it from the result.
+//! For example, after a 504 the handler's `UPDATE` may still be running, and the next request must
+//! not read the row yet.
 
 use std::any::Any;
 use std::error::Error;
@@ -21,7 +21,7 @@ use crate::lock::settings::Disconnect;
 use crate::rejection::RejectionKind;
 use crate::work::{REPLAYED, ResponseMark, has_timeout_status};
 
-/// Keeps the keys if a timeout may have produced this response.
+/// Keeps the keys for one more TTL if a timeout may have produced this response.
 pub(in crate::lock) fn keep_keys_after_response(
     request: &RequestState,
     status: StatusCode,
@@ -38,7 +38,8 @@ pub(in crate::lock) fn keep_keys_after_response(
     }
 }
 
-/// Keeps the keys if this error of the inner service is that of a timeout.
+/// Keeps the keys for one more TTL if this error of the inner service is, or was caused by, the
+/// `Elapsed` error of tower or tokio.
 pub(in crate::lock) fn keep_keys_after_error(request: &RequestState, error: &dyn Any) {
     let Some(error) = error.downcast_ref::<BoxError>() else { return };
     let first: &(dyn Error + 'static) = &**error;
@@ -51,11 +52,13 @@ pub(in crate::lock) fn keep_keys_after_error(request: &RequestState, error: &dyn
     }
 }
 
-/// Keeps the exclusive resource keys of all layers of the request for one TTL. The outer layers may
-/// never see the result, for example if a middleware replaces it.
+/// Keeps the exclusive resource keys of this layer and of all outer layers for one TTL, except in
+/// layers with `Disconnect::Cancel`. This layer does it for the outer layers because they may never
+/// see the timeout's result, for example if a middleware replaces it.
 fn keep_keys(request: &RequestState) {
     if request.is_shared() {
-        // The timeout is between two lock layers, and the handler goes on in the inner one's task.
+        // The timeout is between two lock layers, so it has not cancelled the handler. The handler
+        // continues in the task of the inner layer.
         return;
     }
     let mut keys: Vec<Key> = Vec::new();

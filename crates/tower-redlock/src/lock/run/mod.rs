@@ -1,17 +1,18 @@
-//! The life of a handler, from its wait for a place to its end.
+//! The life of a handler, from the wait before its start to its end.
 //!
-//! **[`fate`] decides what becomes of a handler or a stream whose client has left,** and has the
-//! table of all cases. The other files carry that out, in the order of a handler's life:
+//! **[`fate`] decides what becomes of a handler or a response stream whose client has
+//! disconnected,** and has the table of all cases. The other files carry out that decision. They
+//! are listed here in the order of a handler's life:
 //!
 //! | file | job |
 //! |---|---|
-//! | [`shed`] | refuses new requests while a route has too many abandoned handlers |
-//! | [`wait`] | waits for a lock or a place, while the time limits stand still |
-//! | [`watch`] | polls the handler until it returns, loses a lock or reaches a limit |
-//! | [`finish`] | lets a handler outlive its client, and ends its time |
-//! | [`stream`] | follows a response stream that is dropped before its end |
+//! | [`shed`] | rejects new requests while a route has too many abandoned handlers |
+//! | [`wait`] | waits for a lock or a concurrency limit, and pauses `max_hold` meanwhile |
+//! | [`watch`](mod@watch) | polls the handler until it returns, loses a lock or times out |
+//! | [`finish`] | lets a handler outlive its client, and cancels it if it takes too long |
+//! | [`stream`] | handles a response stream that is dropped before its end |
 //! | [`inner_timeout`] | keeps the keys of a handler that a timeout inside of the layer has cancelled |
-//! | [`cancel`] | keeps the keys of work that was stopped halfway, and reports it |
+//! | [`cancel`] | keeps the keys of work that was cancelled halfway, and reports it |
 
 mod cancel;
 mod fate;

@@ -1,4 +1,5 @@
-//! A request's wait for a lock or a place, during which the time limits of its layers stand still.
+//! Waits for a lock or for the inner service to become ready, and pauses the `max_hold` timeouts of
+//! the request's layers during that wait.
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -20,16 +21,18 @@ use crate::rejection::Rejection;
 /// What a request waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::lock) enum Wait {
-    /// The inner service, which may be behind a concurrency limit.
+    /// The readiness of the inner service, for example a free permit of a concurrency limit.
     Place,
-    /// The lock of a layer or an argument, with the `wait` of its layer.
+    /// The lock of a layer or of a `Locked` argument. The duration is the layer's `wait` setting.
     Lock(Duration),
     /// The first lock that the handler takes itself. The handler may have done work before.
     LockOfHandler,
 }
 
 impl Wait {
-    /// A handler that began long after its client had left would have only the rest of its time.
+    /// Returns true if this wait is given up when the client disconnects. The timeout for abandoned
+    /// handlers counts from the disconnect, so a handler that began much later would have only the
+    /// rest of it, and might be cancelled halfway.
     fn ends_with_client(self) -> bool {
         match self {
             Self::Place => true,
@@ -39,10 +42,11 @@ impl Wait {
     }
 }
 
-/// The limit of one layer, which runs again when this value is dropped.
+/// The paused `max_hold` timeout of one layer. Dropping this value resumes the timeout.
 struct Paused<'s> {
     request: &'s RequestState,
-    /// The number of guards before the wait. A lock that the wait adds has its own limit.
+    /// The number of guards before the wait. Only their timeouts are resumed, because a lock that
+    /// is acquired during the wait starts its own `max_hold`.
     guards: usize,
     may_wait: Duration,
 }
@@ -65,8 +69,11 @@ impl Drop for Paused<'_> {
     }
 }
 
-/// Awaits `waiting` while the limits of this layer and the outer ones stand still. Fails with a
-/// logged rejection if the request has waited as long as one of them, or its client has left.
+/// Awaits `waiting` while the `max_hold` timeouts of this layer and the outer layers are paused.
+///
+/// Fails with a logged rejection if the request uses up the waiting time that one of these timeouts
+/// allows (see `TimeLimit`). Also fails if the client disconnects, provided that
+/// [`Wait::ends_with_client`] is true for `wait`.
 pub(in crate::lock) async fn outside_of_limits<T>(
     request: &RequestState,
     wait: Wait,
@@ -83,8 +90,11 @@ pub(in crate::lock) async fn outside_of_limits<T>(
     Err(request.reject_lost(rejection))
 }
 
-/// Resolves once a layer has moved the request to a task, which polls it at once. A wait in the
-/// task of an inner `Detach` layer may miss that, and then goes on, as that policy allows.
+/// Resolves once the client has disconnected and a layer has moved the request to its own task.
+///
+/// This future registers no waker, because the new task polls it at once. If the wait runs in the
+/// task of an inner layer with `Disconnect::Detach`, it may miss the disconnect. The wait then
+/// continues, which that policy allows.
 async fn client_disconnects(request: &RequestState) {
     poll_fn(|_| if request.disconnected_at().is_some() { Poll::Ready(()) } else { Poll::Pending })
         .await;
@@ -92,14 +102,16 @@ async fn client_disconnects(request: &RequestState) {
 
 async fn end_of(may_wait: Option<Duration>) {
     match may_wait {
-        // Most requests have no limit here, so the timer is boxed when it is needed.
+        // Most requests have no `max_hold` here. Box the timer, so that it does not enlarge their
+        // futures.
         Some(may_wait) => Box::pin(sleep(may_wait)).await,
         None => pending().await,
     }
 }
 
 /// Waits until the inner service is `ready`. Fails with a logged rejection if the handler must not
-/// begin.
+/// begin: a lock was lost, a shutdown has begun, the client has disconnected, or the wait took too
+/// long.
 pub(in crate::lock) fn until_ready<'a>(
     owner: &'a ScopeOwner,
     ready: Erased<'a>,
@@ -108,7 +120,8 @@ pub(in crate::lock) fn until_ready<'a>(
         tokio::select! {
             biased;
             () = ready => {}
-            // Most services are ready at once, so the timers are boxed when they are needed.
+            // Most services are ready at once. The `async` block allocates `end_of_wait` and its
+            // timers only if the service is not ready.
             Err(rejection) = async { Box::pin(end_of_wait(owner)).await } => return Err(rejection),
         }
         // Even with `Lost::Continue`, a handler never begins without its lock.
