@@ -1,11 +1,16 @@
-//! Chooses the id of a request under `previously_without_caller`.
+//! Chooses the record id of a request if the layer has `previously_without_caller`.
 //!
-//! A request that has begun under a legacy id keeps that id, because its handler may have passed
-//! the id on. Any other request gets its own id. This module only reads the store.
+//! Such a layer knows two kinds of ids for a request. The request's *own id* is computed with the
+//! layer's current caller. A *legacy id* is one that the same request had before the layer was
+//! given a caller (see `identity/legacy/`). A request that began under a legacy id keeps that id,
+//! because its handler may have passed the id on, for example to a payment provider. Any other
+//! request gets its own id. This module only reads the store.
 //!
-//! Up to 0.3.0, a request under its own id also left a *stand-in* under its legacy id: an alias,
-//! which became a copy of the response. Several callers can have the same legacy id, so a stand-in
-//! is ignored.
+//! A store may still contain *stand-ins*, which this crate reads but does not write. A stand-in is
+//! a second entry, under the legacy id, for a request that ran under its own id. It is either an
+//! in-progress record that points to the own id, or a copy of the stored response. Several callers
+//! can have the same legacy id, so a stand-in may belong to another caller, and the lookup ignores
+//! it.
 
 use std::sync::Arc;
 
@@ -23,17 +28,18 @@ use crate::records::store::record::Record;
 use crate::store_call::in_time;
 use crate::{BoxError, grpc};
 
-/// The id of a request, and the entry that the store has under that id.
+/// The identity that was chosen for a request, and the entry that the store has under its id.
 pub(super) type Choice = (Identity, Option<Entry>);
 
-/// A request that may have begun under a legacy id.
+/// The ids under which the store may have an entry for one request: its own id and its legacy ids.
 pub(super) struct LegacyLookup {
     own: Identity,
     ids: LegacyIds,
 }
 
 impl LegacyLookup {
-    /// Returns `None` if the request can have no other id than that of `own`.
+    /// Returns `None` if there is nothing to choose, because the layer lacks
+    /// `previously_without_caller`, or because the request's legacy id equals its own id.
     pub(super) fn new(
         settings: &RecordSettings,
         parts: &Parts,
@@ -49,11 +55,21 @@ impl LegacyLookup {
         self.choose(store, under_own_id).await
     }
 
-    /// Chooses the first id that has a response, or else the first that has an attempt. The order is
-    /// the request's own id, its legacy ids, and the id of a request with another access token.
+    /// Chooses the id under which the request is handled. `under_own_id` is the entry that the
+    /// store has under the request's own id. The candidates are:
     ///
-    /// Among attempts, that last id comes before the legacy ids. The alias was stored between the
-    /// attempt and the handler, so an attempt to which it does not lead may never have run.
+    /// 1. The request's own id.
+    /// 2. Its legacy ids.
+    /// 3. The legacy id of an earlier request with the same user and idempotency key, but another
+    ///    access token. The request's [alias](LegacyIds::alias) leads to this id.
+    ///
+    /// The first candidate that has a stored response is chosen. If none has one, the first
+    /// candidate with an in-progress record is chosen, in the order 1, 3, 2. If there is no entry
+    /// at all, the request gets its own id.
+    ///
+    /// The order differs for in-progress records because an alias was written after its in-progress
+    /// record, and before the handler was called. So if the alias does not lead to an in-progress
+    /// record, the handler of that record may never have run.
     pub(super) async fn choose(
         &self,
         store: &dyn Store,
@@ -83,7 +99,9 @@ impl LegacyLookup {
         }
     }
 
-    /// Follows the alias to a request that had the same user and key, but another access token.
+    /// Follows the request's [alias](LegacyIds::alias) to an earlier request that had the same user
+    /// and idempotency key, but another access token. Returns `None` if there is no such request,
+    /// or if its handler rejected the token.
     async fn find_with_other_token(&self, store: &dyn Store) -> Result<Option<Choice>, BoxError> {
         let Some(alias) = self.ids.alias else { return Ok(None) };
         let first = match in_time(store.find(&alias)).await? {
@@ -109,7 +127,8 @@ fn is_finished((_, entry): &Choice) -> bool {
     matches!(entry, Some(Entry::Finished(_)))
 }
 
-/// Returns the entry under a legacy id, unless it is a stand-in.
+/// Returns the entry under a legacy id. Returns `None` if there is no entry, or if the entry is
+/// only a stand-in for a request that ran under another id.
 async fn find_original(store: &dyn Store, id: RecordId) -> Result<Option<Entry>, BoxError> {
     let found = in_time(store.find(&id)).await?;
     Ok(found.filter(|entry| match entry {
@@ -118,8 +137,8 @@ async fn find_original(store: &dyn Store, id: RecordId) -> Result<Option<Entry>,
     }))
 }
 
-/// Returns whether the response is a 401 or a 403. The handler has then refused the access token
-/// and done no work, so a retry with a refreshed token may run.
+/// Returns true if the stored response is a 401 or a 403. The handler has then rejected the access
+/// token and done no work, so a retry with a refreshed token may run.
 fn has_refused_token(record: &Record) -> bool {
     // The gRPC codes 7 (`PERMISSION_DENIED`) and 16 (`UNAUTHENTICATED`) correspond to 403 and 401.
     let grpc = record.headers.get(grpc::STATUS);

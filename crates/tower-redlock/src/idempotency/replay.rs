@@ -1,4 +1,4 @@
-//! Reads a record as an HTTP response.
+//! Converts a stored [`Record`] back into an HTTP response.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response};
@@ -7,7 +7,7 @@ use super::{EXPIRES_IN, REPLAYED};
 use crate::grpc;
 use crate::records::store::record::{Record, unix_now};
 
-/// Builds the response to replay, if the body was stored.
+/// Builds the response to replay. Returns `None` if the record was stored without its body.
 pub(super) fn response(record: &Record) -> Option<Response<Bytes>> {
     let mut response = Response::new(record.body.clone()?);
     *response.status_mut() = record.status;
@@ -25,8 +25,8 @@ pub(super) fn is_error(record: &Record) -> bool {
         || grpc::is_error(&record.trailers)
 }
 
-/// Sets the header with the number of seconds until the record expires. A record that never expires
-/// reports a century.
+/// Sets `Idempotency-Expires-In` to the number of seconds until `expires_at`, which is a Unix time.
+/// The value is capped at 100 years, which is what a record that never expires reports.
 pub(super) fn publish_expiry(expires_at: u64, headers: &mut HeaderMap) {
     const CENTURY: u64 = 100 * 365 * 24 * 3_600;
     let left = expires_at.saturating_sub(unix_now());

@@ -1,4 +1,5 @@
-//! Lets a request write its record under the lock of its `LockScope`.
+//! Implements [`Writer`] for [`LockScope`], so that the `records` module can write the record of an
+//! HTTP request under that request's lock.
 
 use std::time::Duration;
 

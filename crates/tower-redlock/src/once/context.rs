@@ -1,8 +1,8 @@
-//! What the work of a call knows about its run.
+//! The information that `Once` passes to the work.
 
 use redlock_core::Lease;
 
-/// The argument of the work that [`Once::run`](super::Once::run) runs.
+/// Information about the current run, which [`Once::run`](super::Once::run) passes to its closure.
 #[derive(Clone, Debug)]
 pub struct Context {
     pub(super) reference: String,
@@ -11,9 +11,11 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns 32 hexadecimal digits that are the same in each run with this name and key. Send them
-    /// to a payment provider, as the idempotency key and as the reference of the charge. A rerun or an
-    /// operator can then look the charge up.
+    /// Returns a string of 32 hexadecimal digits that identifies the operation. It is the same in
+    /// each run with this name and key.
+    ///
+    /// Send it to the payment provider, as the idempotency key and as the reference of the charge.
+    /// If the run is interrupted, a later run or an operator can then look the charge up.
     ///
     /// This is the [`reference`](crate::records::RecordId::reference) of the record's id.
     #[must_use]
@@ -21,16 +23,16 @@ impl Context {
         &self.reference
     }
 
-    /// Returns whether an earlier run was interrupted, and may have done part of the work. Look that
-    /// work up before you do it again. This is never `true` without
-    /// [`rerun_after`](super::Once::rerun_after).
+    /// Returns `true` if an earlier run with this key was interrupted, and may have done part of
+    /// the work. In that case, look up what the earlier run has done before you repeat any of it.
+    /// This is never `true` without [`rerun_after`](super::Once::rerun_after).
     #[must_use]
     pub fn is_rerun(&self) -> bool {
         self.is_rerun
     }
 
-    /// Returns the lease of the lock that the call holds on its key, for example for its
-    /// [fencing token](Lease::fencing_token). The lease is renewed automatically.
+    /// Returns the lease of the lock that the call holds on its key. Use it, for example, to get
+    /// the lock's [fencing token](Lease::fencing_token). The lease is renewed automatically.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease

@@ -1,4 +1,4 @@
-//! The errors of a call, and those of its work.
+//! The error that `Once::run` returns, and the error that its work returns.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -8,13 +8,15 @@ use std::time::Duration;
 use crate::BoxError;
 use crate::records::RecordId;
 
-/// The error of the work that [`Once::run`](super::Once::run) runs.
+/// The error type of the closure that you pass to [`Once::run`](super::Once::run).
 ///
 /// The `?` operator converts any error, and any string, into a `Failure`. Such a failure means that
-/// the outcome is unknown: a timeout of a payment provider, for example, does not show whether the
-/// card was charged. If you know that nothing was done, return [`not_done`] instead.
+/// the outcome of the work is unknown. For example, a timeout of a payment provider does not show
+/// whether the card was charged. If you know that nothing was done, wrap the error with
+/// [`not_done`] instead.
 ///
-/// `Failure` does not implement `std::error::Error`, because that would rule out this conversion.
+/// `Failure` does not implement `std::error::Error`, because that would conflict with its `From`
+/// conversion from every error type.
 #[derive(Debug)]
 pub struct Failure {
     pub(super) cause: BoxError,
@@ -27,14 +29,18 @@ impl<E: Into<BoxError>> From<E> for Failure {
     }
 }
 
-/// Reports that this run has failed without doing anything that must not be repeated. The next call
-/// proceeds as if the run had never happened.
+/// Wraps an error to report that this run has failed before it did anything that must not be
+/// repeated. The next call with the same key proceeds as if the run had never happened.
 ///
-/// Use it for an error before the charge, such as a failed query. In a rerun, also use it if the
-/// lookup of the earlier charge fails, or finds a charge that is still pending. The outcome of the
-/// earlier run stays unknown then, so the caller gets [`ErrorKind::OutcomeUnknown`].
+/// Use it for an error that occurs before the charge, such as a failed query. The call then fails
+/// with [`ErrorKind::NotDone`].
 ///
-/// A declined card is not a failure. Return it as an `Ok` value, so that the card is not tried again.
+/// In a [rerun](super::Context::is_rerun), also use it if the lookup of the earlier charge fails,
+/// or finds a charge that is still pending. The outcome of the earlier run is then still unknown,
+/// so the call fails with [`ErrorKind::OutcomeUnknown`].
+///
+/// A final result such as a declined card is not a failure. Return it as an `Ok` value, so that it
+/// is stored and the card is not tried again.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -56,32 +62,37 @@ pub fn not_done(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Failure {
     Failure { cause: error.into(), is_not_done: true }
 }
 
-/// Why a call has no value. The kind tells the consumer of a queue what to do with its message.
+/// The reason why [`Once::run`](super::Once::run) has returned no value. It tells the consumer of a
+/// queue what to do with the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Another call with this key was still running when the [`wait`](super::Once::wait) ended. Retry
-    /// after [`Error::retry_after`].
+    /// Another call with this key was still running when the [`wait`](super::Once::wait) ended.
+    /// Retry after [`Error::retry_after`].
     InProgress,
-    /// The lock servers or the store are unavailable, so this call did not run the work. Retry after
-    /// [`Error::retry_after`].
+    /// The lock servers or the store are unavailable, so this call did not run the work. Retry
+    /// after [`Error::retry_after`].
     Unavailable,
     /// The work has returned [`not_done`]. Retry after [`Error::retry_after`].
     NotDone,
-    /// The process is shutting down, so this call did not run the work. Put the message back into the
-    /// queue, and stop fetching messages. Check for this kind before you look at
-    /// [`Error::retry_after`], which is `None` because only another process can run the work.
+    /// The process is shutting down, so this call did not run the work. Put the message back into
+    /// the queue for another process, and stop fetching messages.
+    ///
+    /// [`Error::retry_after`] is `None` for this kind, because a retry in the same process would
+    /// fail again. So check for `Stopping` first, or you may mistake it for a permanent error.
     Stopping,
-    /// This run or an earlier one was interrupted, and may have done part of the work. Retry after
-    /// [`Error::retry_after`]. If that is `None`, no call runs the work until an operator has
-    /// [settled the record](super#unknown-outcomes), so move the message to a dead-letter queue.
+    /// This run or an earlier one was interrupted, and may have done part of the work. If
+    /// [`Error::retry_after`] is `Some`, retry after that time. If it is `None`, move the message
+    /// to a dead-letter queue, because no call runs the work until an operator has [reconciled the
+    /// record](super#unknown-outcomes).
     OutcomeUnknown,
-    /// The work was done before, but the store has no [usable value](super#stored-values). Log the
-    /// error, and acknowledge the message. Do not mark an invoice as paid for this error, because the
-    /// work may have ended with a declined card.
+    /// An earlier call has done the work, but the store has no [usable value](super#stored-values)
+    /// to return. Log the error, and acknowledge the message. Do not assume that the work was
+    /// successful. For example, do not mark an invoice as paid, because the missing value may have
+    /// said that the card was declined.
     AlreadyDone,
-    /// The name of the `Once` or the key is empty. A retry fails in the same way, so move the message
-    /// to a dead-letter queue.
+    /// The name of the `Once` or the key is empty. A retry fails in the same way, so move the
+    /// message to a dead-letter queue.
     Invalid,
 }
 
@@ -108,14 +119,15 @@ impl Error {
         self.0.kind
     }
 
-    /// Returns the id of the call's record, which `redlock records show` and `settle` accept.
+    /// Returns the id of the call's record. You can pass it to `redlock records show` and
+    /// `redlock records settle`.
     #[must_use]
     pub fn record_id(&self) -> RecordId {
         self.0.id
     }
 
-    /// Returns how long to wait before the next call with this key. `None` means that waiting does not
-    /// help.
+    /// Returns how long to wait before the next call with this key. Returns `None` if waiting does
+    /// not help, because a retry would fail in the same way.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after

@@ -16,10 +16,12 @@ use crate::records::RecordId;
 use crate::records::writer::{WriteProblem, Writer};
 use crate::store_call::STORE_WAIT;
 
-/// The lock is released when the call and its late writes have ended.
+/// The lock that a call holds on its record id. It is released when the call has ended, and any
+/// write that the call has left to a background task has ended too.
 pub(super) struct CallLock {
     pub(super) guard: Arc<Guard>,
-    /// Makes `finish_jobs` wait. It is dropped after `guard`, so a shutdown finds the lock released.
+    /// Makes `Redlock::finish_jobs` wait for the call. This field is declared after `guard` and
+    /// therefore dropped after it, so the lock is released before a shutdown continues.
     pub(super) call: RunningCall,
 }
 

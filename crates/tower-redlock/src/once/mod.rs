@@ -1,9 +1,11 @@
-//! Runs a queue message or a scheduled job once, and returns its stored value when it comes again.
+//! Runs the work for a queue message or a scheduled job once, and returns the stored result to
+//! duplicates.
 //!
-//! A queue delivers a message again if its worker crashes or answers late, and each instance of a
-//! service starts the same nightly job. A lock alone only keeps two of these runs from overlapping: the
-//! second one still charges the card, a moment later. So [`Once`] also keeps a record for each key, in
-//! a [store](crate::records) that all instances share.
+//! A queue delivers a message again if its worker crashes or acknowledges the message too late.
+//! Similarly, each instance of a service starts the same nightly job. A lock alone only keeps two
+//! such runs from overlapping: the second run still charges the card, a moment later. So in
+//! addition to a lock, [`Once`] keeps a record for each key, in a [store](crate::records) that all
+//! instances share.
 //!
 //! ```
 //! use std::time::Duration;
@@ -25,27 +27,34 @@
 //! # Ok(()) }
 //! ```
 //!
-//! **Before you first use `Once`, upgrade each service that runs a
-//! [`Recovery`](crate::idempotency::Recovery) task on the same store to 0.5.0.** A task of 0.4.0 takes
-//! the records of `Once` for HTTP requests. If it aborts one, the work runs a second time.
+//! **If any service runs a [`Recovery`](crate::idempotency::Recovery) task on the same store,
+//! upgrade that service to 0.5.0 before you first use `Once`.** A recovery task of version 0.4.0
+//! mistakes the records of `Once` for those of HTTP requests. If it aborts such a record, the work
+//! runs a second time.
 //!
 //! # What a call does
+//!
+//! A *call* is one invocation of [`Once::run`], with a key and a closure. The closure is the
+//! *work*, and a *run* is one execution of the work. Whether a call runs the work depends on the
+//! record of its key:
 //!
 //! | the record of the key | the call |
 //! |---|---|
 //! | does not exist | runs the work, and stores its `Ok` value |
-//! | is finished | returns the stored value |
-//! | is in progress | [waits](Once::wait) for that run, and then checks again |
+//! | is completed | returns the stored value |
+//! | belongs to a run that is in progress | [waits](Once::wait) for that run, and then checks the record again |
 //! | belongs to a run that returned [`not_done`] | proceeds as if that run had never happened |
 //! | belongs to a run that was *interrupted* | fails with [`OutcomeUnknown`](ErrorKind::OutcomeUnknown), unless [`rerun_after`](Once::rerun_after) lets it run the work again |
 //!
-//! A run is interrupted by any other error, by its [`timeout`](Once::timeout), by a panic, by a lost
-//! lock, by a crash of its process, or when its future is dropped. In each case the card may or may
-//! not have been charged, and `Once` does not guess.
+//! A run counts as interrupted if the work returns any error other than [`not_done`], exceeds its
+//! [`timeout`](Once::timeout) or panics. The same applies if the lock is lost, if the process
+//! crashes, or if the future of the call is dropped. In each case the card may or may not have been
+//! charged, so by default `Once` does not run the work again.
 //!
 //! # In a consumer
 //!
-//! The [`ErrorKind`] says what to do with the message:
+//! If a call fails, its [`ErrorKind`] and [`Error::retry_after`] tell a queue consumer what to do
+//! with the message:
 //!
 //! ```
 //! use std::time::Duration;
@@ -69,97 +78,122 @@
 //! }
 //! ```
 //!
-//! The code after the call has to be safe to repeat, and has to run for a stored value too. Suppose
-//! that a worker charges an invoice, and crashes before it marks the invoice as paid. The next
-//! delivery gets the stored receipt, and has to mark the invoice. That is why a call does not say
-//! whether its value was replayed.
+//! Run the code that follows a successful call every time, and make it safe to repeat. Suppose that
+//! a worker charges an invoice, and crashes before it marks the invoice as paid. The next delivery
+//! gets the stored receipt, and still has to mark the invoice. Skipping that step for a stored
+//! value would be a bug, so a call does not reveal whether its value comes from the store.
 //!
-//! If the work needs a lock on a resource, such as an account, take that lock outside of the call.
-//! Inside, a lock timeout that is passed on with `?` would count as an interruption.
+//! If the work needs a lock on a resource, such as an account, acquire that lock before the call.
+//! If the work itself timed out waiting for the lock and returned the error with `?`, its run would
+//! count as interrupted, although it did nothing.
 //!
-//! `examples/worker` in the repository is a complete consumer of a Redis Stream, with a nightly job.
+//! `examples/worker` in the repository is a complete consumer of a Redis Stream, with a nightly
+//! job.
 //!
 //! # Unknown outcomes
 //!
-//! The record of an interrupted run never expires. It ends in one of two ways:
+//! The record of an interrupted run never expires, so it keeps the work from running until the
+//! outcome is resolved. There are two ways to resolve it:
 //!
-//! - With [`rerun_after`](Once::rerun_after), a later call runs the work again, and the work looks up
-//!   what the earlier run has done.
-//! - An operator searches the provider for the [`reference`](Context::reference), corrects your own
-//!   tables, and stores the result with `redlock records settle`. After `--not-done`, the next call
-//!   runs the work. After `--done`, calls get [`AlreadyDone`](ErrorKind::AlreadyDone). In both cases,
-//!   send the message to the queue again.
+//! - With [`rerun_after`](Once::rerun_after), a later call runs the work again. The work then has
+//!   to look up what the earlier run has done.
+//! - An operator reconciles the record. They search the payment provider for the
+//!   [`reference`](Context::reference), correct your own tables, and store the outcome with
+//!   `redlock records settle`. After `settle --not-done`, the next call runs the work. After
+//!   `settle --done`, calls get [`AlreadyDone`](ErrorKind::AlreadyDone). In both cases, send the
+//!   message to the queue again.
 //!
-//! `redlock records list` shows the name and the key of each unfinished record as its
-//! [`Label`](crate::records::Label). A label is truncated and escaped, so settle a record with a long or
-//! unusual key by its id.
+//! `redlock records list` prints the records that are in progress or interrupted. The
+//! [`Label`](crate::records::Label) of each record shows the name of its `Once` and its key. Labels
+//! are truncated and escaped, so a long key, or one with special characters, may not appear
+//! exactly. To reconcile such a record, identify it by its id, and not by the name and the key in
+//! its label.
 //!
-//! After a crash, the record has only the start of its run, and the charge may have come as late as the
-//! end of the [`timeout`](Once::timeout). So add the timeout to the `--older-than` of
-//! `settle --not-done`. With a timeout of 5 minutes, a provider whose search lags by 15 minutes, and a
-//! search that began 2 minutes ago, pass `22m`.
+//! `settle --not-done` reconciles a record only if it is older than `--older-than`, so that a
+//! recent charge has had time to appear in your search. After a crash, the record contains only the
+//! time at which the run began, but the charge may have been sent as late as the end of the run's
+//! [`timeout`](Once::timeout). So add the timeout to `--older-than`. For example, suppose that the
+//! timeout is 5 minutes, a charge can take 15 minutes to appear in the provider's search, and you
+//! began to search 2 minutes ago. Then pass the sum, `22m`.
 //!
 //! # Names and keys
 //!
-//! A record belongs to a name and a key. The key identifies the operation, as the id of an invoice
-//! does. The id of a message is a worse key, because a producer that sends an invoice twice creates
-//! two messages.
+//! A record is identified by the name that you pass to [`Once::new`] and the key that you pass to
+//! [`Once::run`]. Choose a key that identifies the operation, such as the id of an invoice. The id
+//! of the message is a worse choice: if a producer sends an invoice twice, the two messages have
+//! different ids, and the invoice is charged twice.
 //!
-//! - **Renaming a `Once`, or formatting its keys differently, forgets all its records,** so a
-//!   redelivered message runs again.
+//! - **If you rename a `Once`, or format its keys differently, it finds none of its earlier
+//!   records,** so the work runs again for a redelivered message.
 //! - Two consumers of one event need different names, and so do two services that share a store.
 //!   Otherwise the second one gets the value of the first, and skips its own work.
-//! - Messages with the same key count as duplicates, whatever their payloads are. `Once` compares no
-//!   payloads, because a deployment can change how a message is serialized. To notice a changed
-//!   amount, put the amount into the value, and compare it after the call.
-//! - A key must not contain a secret, because the store has it in the
-//!   [`Label`](crate::records::Label) of an unfinished record.
+//! - Messages with the same key count as duplicates, even if their payloads differ. `Once` does not
+//!   compare payloads, because a deployment can change how a message is serialized. To detect a
+//!   duplicate with a different amount, include the amount in the value that the work returns, and
+//!   compare it with the message after the call.
+//! - A key must not contain a secret. Until a record is completed, the store has the key in plain
+//!   text, in the record's [`Label`](crate::records::Label).
 //!
 //! # Stored values
 //!
-//! A value is stored as JSON. If a stored value is unusable, the work does not run again, and the call
-//! fails with [`AlreadyDone`](ErrorKind::AlreadyDone). That happens in these cases:
+//! The value that the work returns is stored as JSON. If a later call can't use the stored value,
+//! it fails with [`AlreadyDone`](ErrorKind::AlreadyDone), and does not run the work again. That
+//! happens in these cases:
 //!
 //! - The value could not be serialized, or its JSON exceeds 1 MiB. The call that ran the work still
-//!   got the value.
+//!   returns the value, but later calls can't.
 //! - The JSON does not match the type, for example after a deployment has added a required field.
-//! - An operator has settled the record with `--done`. A type without data, such as `()`, needs no
-//!   value, so the call returns `Ok` then, unless the operator has passed a `--status` outside of 2xx.
+//! - An operator has reconciled the record with `redlock records settle --done`, so it has no
+//!   value. The exception is a zero-sized type such as `()`, which needs no stored value. For such
+//!   a type the call returns `Ok`, unless the operator has passed a `--status` outside of 2xx.
 //!
-//! Change the type of a value as you would change any stored JSON. For example, if you rename a field
-//! of type `Option`, serde reads it from older records as `None`, without an error.
+//! When you change the type of the value, keep it compatible with the JSON that is already stored.
+//! Not every mismatch causes an error. For example, if you rename a field of type `Option`, serde
+//! silently reads it as `None` from older records.
 //!
-//! If the store fails after the work has returned its value, the call waits for up to 5 seconds, and
-//! then returns the value. A task keeps the lock, and repeats the write for up to 2 minutes. After a
-//! longer outage, the run counts as interrupted.
+//! If the store fails after the work has returned its value, the call waits for up to 5 seconds,
+//! and then returns the value anyway. A background task keeps the lock, and retries the write for
+//! up to 2 minutes. If the outage lasts longer, the value is not stored, and later calls find an
+//! interrupted run.
 //!
 //! # Shutting down
 //!
-//! `serve` and [`Redlock::finish_jobs`] wait for the calls that are running, but not for your code
-//! after a call. From `finish_jobs` on, new calls and calls that wait for their lock fail with
-//! [`Stopping`](ErrorKind::Stopping). `serve` calls `finish_jobs` after its last request has ended, so
-//! the calls of handlers are not refused.
+//! During a graceful shutdown, `serve` and [`Redlock::finish_jobs`] wait for the calls that are
+//! running. They do not wait for your code that follows a call. Once `finish_jobs` has been called,
+//! new calls fail with [`Stopping`](ErrorKind::Stopping), and so do calls that are still waiting
+//! for their lock. `serve` calls `finish_jobs` only after its last request has ended, so calls from
+//! HTTP handlers are not rejected.
 //!
-//! A job must not stop halfway, so two kinds of calls are still admitted: those that the work of
-//! another call makes in its own task, and all calls while `finish_jobs` waits for a lock with
-//! `min_hold`.
+//! A job that has begun must be able to finish, so two kinds of calls are still accepted during a
+//! shutdown:
 //!
-//! `finish_jobs` drops the future of a [leader](redlock_core::election::Election::run) at once, which
-//! would interrupt a call inside of it. So let a leader make its calls in a task that it spawns.
+//! - Nested calls, which the work of another call makes without spawning a task.
+//! - All calls, for as long as `finish_jobs` is waiting for a job that holds a lock with
+//!   `min_hold`.
+//!
+//! `finish_jobs` immediately cancels the future that an elected
+//! [leader](redlock_core::election::Election::run) runs. A call inside of that future would be
+//! dropped, and its run would count as interrupted. So a leader should spawn a task, and make its
+//! calls there.
 //!
 //! # In a handler
 //!
-//! A handler can make a call too. Set a short [`wait`](Once::wait) there, because the default keeps
-//! the client waiting for minutes. Under `RedlockLayer` and `IdempotencyLayer`, the handler goes on
-//! when its client disconnects, and so does the call. In a plain axum handler, a disconnect drops the
-//! call, which interrupts its run.
+//! You can also use `Once` in an HTTP handler. Set a short [`wait`](Once::wait) there, because by
+//! default a duplicate keeps its client waiting for up to 5 minutes.
+//!
+//! Under `RedlockLayer` and `IdempotencyLayer`, the handler continues when its client disconnects,
+//! and so does the call. Without these layers, a disconnect cancels an axum handler together with
+//! its call, and the run counts as interrupted.
 //!
 //! # Without fencing tokens
 //!
-//! `Once` also works with [`Safety::Plain`](redlock_core::config::Safety::Plain), at the cost of one
-//! more round trip for each new key. If a failover gives two calls the same lock, the record still lets
-//! only one of them run. With `rerun_after`, however, the second call takes the running one for
-//! interrupted, so choose a delay above the `timeout` in that mode.
+//! `Once` also works with [`Safety::Plain`](redlock_core::config::Safety::Plain), whose locks have
+//! no fencing tokens. Each new key then takes one more round trip to the store.
+//!
+//! In that mode, a failover can give two calls the same lock. By default, the record still lets
+//! only one of them run the work. But the second call mistakes the run in progress for an
+//! interrupted one, so with [`rerun_after`](Once::rerun_after) it may run the work too. To prevent
+//! that, choose a `rerun_after` delay that is longer than the [`timeout`](Once::timeout).
 
 mod context;
 mod error;
@@ -186,10 +220,11 @@ use self::start::{Started, start};
 use self::telemetry::{Outcome, Telemetry};
 use crate::records::store::{self, RecordStore};
 
-/// Runs the work for each key once, among all processes that share its lock servers and its store.
+/// Runs a piece of work once for each key, across all processes that use the same lock servers and
+/// the same store.
 ///
-/// The [module](self) explains what a call does, with an example. Clones are cheap, and share their
-/// records.
+/// See the [module documentation](self) for an example, and for what happens after an error or a
+/// crash. Clones are cheap, and use the same records.
 #[must_use = "a `Once` does nothing until `run` is called"]
 pub struct Once<S> {
     settings: Settings,
@@ -197,14 +232,18 @@ pub struct Once<S> {
 }
 
 impl<S: RecordStore> Once<S> {
-    /// Creates a `Once` for one kind of work, such as `"invoices"`. The `name` is part of each record's
-    /// id, so never change it. It also appears in logs and metrics.
+    /// Creates a `Once` for one kind of work, such as `"invoices"`. The `name` is part of each
+    /// record's id, so never change it: under a new name, no earlier record is found. The name also
+    /// appears in logs and metrics.
     ///
-    /// The record of finished work is kept for `keep_for`. **A message that is delivered after that
-    /// time runs again,** so `keep_for` has to exceed the time that a message can spend in your queues,
-    /// including a dead-letter queue. Pass `Duration::MAX` to keep records forever, if your store has
-    /// the room: a small record takes about 600 bytes in Redis, which makes 1.6 GB for 30 days at one
-    /// message per second. A full Redis refuses new calls, and also the locks that are stored in it.
+    /// A completed record is kept for `keep_for`. **If a message is delivered again after that
+    /// time, its work runs again.** So `keep_for` has to exceed the time that a message can spend
+    /// in your queues, including a dead-letter queue.
+    ///
+    /// Pass `Duration::MAX` to keep records forever, if your store has the room. A small record
+    /// takes about 600 bytes in Redis, so at one message per second, the records grow by 1.6 GB in
+    /// 30 days. If Redis is full, new calls fail, and so do requests for any locks that are stored
+    /// on the same server.
     ///
     /// # Panics
     ///
@@ -229,15 +268,18 @@ impl<S: RecordStore> Once<S> {
         Self { settings, store: PhantomData }
     }
 
-    /// **Work that does not look up its earlier run charges twice with this setting.** It lets a call
-    /// run the work again once `delay` has passed since the end of an interrupted run. Default: the
-    /// work never runs again until an operator has settled its record.
+    /// Lets a call run the work again after an interrupted run, once `delay` has passed since the
+    /// end of that run. **With this setting, the work has to look up what the earlier run has done,
+    /// or it may charge twice.**
     ///
-    /// In a rerun, [`Context::is_rerun`] is `true`. The work then has to search the provider for the
-    /// earlier charge, and to charge only if there is none. Choose a `delay` that exceeds the time until
-    /// a charge appears in that search. Until the delay has passed, calls fail with
-    /// [`OutcomeUnknown`](ErrorKind::OutcomeUnknown), and [`Error::retry_after`] has the time that is
-    /// left.
+    /// By default, interrupted work never runs again until an operator has [reconciled its
+    /// record](self#unknown-outcomes).
+    ///
+    /// When the work runs again, [`Context::is_rerun`] returns `true`. The work must then search
+    /// the payment provider for the earlier charge, and charge only if there is none. Choose a
+    /// `delay` that is longer than a new charge takes to appear in that search. Until the delay has
+    /// passed, calls fail with [`OutcomeUnknown`](ErrorKind::OutcomeUnknown), and
+    /// [`Error::retry_after`] returns the remaining time.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -266,17 +308,23 @@ impl<S: RecordStore> Once<S> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The delay counts from the end of the run, because the charge may have been its last step. For
-    /// example, a run that begins at 12:00 and fails at 12:03 is repeated from 12:18 on. A process that
-    /// crashes can't store the end of its run. The next call then takes the current time as that end, or
-    /// the end of the run's [`timeout`](Self::timeout) if that is earlier. These times come from the
-    /// clocks of different instances, so add their difference to the delay.
+    /// The delay counts from the end of the interrupted run, because the charge may have been its
+    /// last step. For example, with a delay of 15 minutes, a run that begins at 12:00 and fails at
+    /// 12:03 can be repeated from 12:18 on.
     ///
-    /// A scheduled job that is safe to continue passes `Duration::ZERO`, and uses its scheduled time as
-    /// the key. The other instances wait for the running one, and one of them takes the job over if that
-    /// instance crashes. Let each instance repeat its call while [`Error::retry_after`] is `Some`, until
-    /// the job is too late to be useful. Otherwise nobody takes over a run that hangs, because the wait
-    /// of the other instances ends together with its timeout.
+    /// A process that crashes can't store the end of its run. The next call then assumes that the
+    /// run lasted until the current time, or until its [`timeout`](Self::timeout) expired if that
+    /// is earlier. The stored time and the current time may come from the clocks of different
+    /// instances, so add the largest expected clock skew to the delay.
+    ///
+    /// For a scheduled job that can safely resume after an interruption, pass `Duration::ZERO`, and
+    /// use the job's scheduled time as the key. One instance then runs the job while the others
+    /// wait. If that instance crashes, one of the others takes the job over.
+    ///
+    /// Let each instance repeat its call while [`Error::retry_after`] is `Some`, until it is too
+    /// late for the job to be useful. Otherwise nobody takes over a run that hangs: by default the
+    /// [`wait`](Self::wait) equals the timeout, so the other instances give up at about the time
+    /// when the hanging run is cancelled.
     pub fn rerun_after(mut self, delay: Duration) -> Self {
         self.settings.rerun_after = Some(delay);
         self
@@ -284,12 +332,13 @@ impl<S: RecordStore> Once<S> {
 
     /// Sets how long the work may run. Default: 5 minutes.
     ///
-    /// Work that takes longer is cancelled, and its run counts as interrupted. The time counts from the
-    /// write of the in-progress record, so it does not include the [`wait`](Self::wait) for the lock.
-    /// Work that blocks its thread, or a task that the work has spawned, can't be cancelled.
+    /// Work that takes longer is cancelled, and its run counts as interrupted. The timeout starts
+    /// when the in-progress record is written, so it does not include the [`wait`](Self::wait) for
+    /// the lock. The timeout can't cancel work while it blocks its thread, and does not cancel
+    /// tasks that the work has spawned.
     ///
-    /// Give all instances the same limit, because [`rerun_after`](Self::rerun_after) relies on it to
-    /// tell when the run of a crashed instance has ended.
+    /// Give all instances the same timeout. With [`rerun_after`](Self::rerun_after), an instance
+    /// uses its own timeout to estimate when the run of a crashed instance has ended.
     ///
     /// # Panics
     ///
@@ -304,20 +353,25 @@ impl<S: RecordStore> Once<S> {
         self
     }
 
-    /// Sets how long a call waits for another call with the same key, and for lock servers that are
-    /// unavailable. It then fails with [`InProgress`](ErrorKind::InProgress) or
-    /// [`Unavailable`](ErrorKind::Unavailable). Default: the [`timeout`](Self::timeout).
+    /// Sets how long a call waits for the lock of its key. Default: the same as the
+    /// [`timeout`](Self::timeout).
     ///
-    /// With the default, a duplicate gets the value of the running call, and a job is taken over if its
-    /// instance crashes. Choose a shorter wait in an HTTP handler, or in a consumer that should go on to
-    /// its next message.
+    /// A call has to wait while another call with the same key is running, and while the lock
+    /// servers are unavailable. When the wait is over, the call fails with
+    /// [`InProgress`](ErrorKind::InProgress) in the first case, and with
+    /// [`Unavailable`](ErrorKind::Unavailable) in the second.
+    ///
+    /// The default is long enough for a duplicate to get the value of the running call, and for an
+    /// instance to take over a job whose instance has crashed. Choose a shorter wait in an HTTP
+    /// handler, or in a consumer that should move on to its next message.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.settings.wait = Some(wait);
         self
     }
 
-    /// Runs `work` under the lock of `key` and stores its value, or returns the value that an earlier
-    /// call with this key has stored. The [module](self#what-a-call-does) lists all cases.
+    /// Runs `work` under the lock of `key`, and stores and returns its value. If an earlier call
+    /// with this key has stored a value, returns that value without running `work`. The [module
+    /// documentation](self#what-a-call-does) lists all cases.
     ///
     /// The work runs in the caller's task, so it can borrow from the caller.
     ///
@@ -327,15 +381,18 @@ impl<S: RecordStore> Once<S> {
     ///
     /// # Panics
     ///
-    /// A panic of `work` is passed on, and its run counts as interrupted.
+    /// If `work` panics, the panic propagates to the caller, and the run counts as interrupted.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped before the work has begun, it leaves no new record, but the delay of a
-    /// rerun may begin again. If it is dropped after the work has returned `Ok`, a task stores the value.
-    /// In between, dropping it cancels the work, and the run counts as interrupted. As after a timeout or
-    /// a panic, the key then stays locked for one TTL, because the last statement of the work may still
-    /// be running.
+    /// The effect of dropping the future depends on how far the call has got:
+    ///
+    /// - Before the work has begun, the call leaves no new record. If it was about to repeat an
+    ///   interrupted run, the delay of [`rerun_after`](Self::rerun_after) may start again.
+    /// - While the work is running, the work is cancelled, and the run counts as interrupted. As
+    ///   after a timeout or a panic, the key then stays locked for one TTL of the lock, because the
+    ///   last statement that the work has sent to a database may still be running.
+    /// - After the work has returned `Ok`, a background task stores the value.
     pub async fn run<T, F>(
         &self,
         key: impl fmt::Display,

@@ -1,4 +1,5 @@
-//! One run of the work: from its stored attempt to the write that says how it has ended.
+//! One run of the work. It begins when its in-progress record is stored, and ends with the write
+//! that stores its outcome.
 
 use std::future::poll_fn;
 use std::iter;
@@ -29,46 +30,50 @@ use crate::records::{Attempt, RecordId};
 use crate::{Boundary, BoxError};
 
 tokio::task_local! {
-    /// The ids of the calls whose work is being polled, the outermost first.
+    /// The record ids of the calls whose work this task is currently polling, the outermost first.
+    /// A new call reads them to find out whether it is nested in the work of another call.
     pub(super) static ENCLOSING: Vec<RecordId>;
 }
 
-/// Why a run has no value.
+/// The reason why a run has ended without a value.
 pub(super) enum Interruption {
     Failed(Failure),
     Cancelled(Cancellation),
 }
 
-/// Why the work is dropped before its end.
+/// The reason why the work is cancelled: its timeout has expired, or its lock is lost.
 #[derive(Clone, Copy)]
 pub(super) enum Cancellation {
     Timeout,
     Lost(LostReason),
 }
 
-/// A run whose attempt is stored. Dropping it before [`save`](Self::save) or [`fail`](Self::fail)
-/// stores that the run was interrupted.
+/// A run whose in-progress record is stored. If it is dropped before [`save`](Self::save) or
+/// [`fail`](Self::fail), it spawns a task that marks the record as interrupted.
 pub(super) struct Run<'s> {
     pub(super) settings: &'s Settings,
     pub(super) id: RecordId,
-    /// `None` once the last write has begun.
+    /// `None` once the write that stores the outcome of the run has begun.
     pub(super) record: Option<RunningRecord<CallLock>>,
     pub(super) lease: Lease,
-    /// The stored attempt.
+    /// The in-progress record that was stored for this run.
     pub(super) attempt: Attempt,
-    /// The attempt of the interrupted run, with its end, if this run is a rerun.
+    /// If this run repeats an interrupted run, the in-progress record of that earlier run, with the
+    /// time of its end in `latest_at`.
     pub(super) earlier: Option<Attempt>,
-    /// The start of the timeout. It is taken with the `latest_at` of `attempt`, so that another process
-    /// can tell when the timeout has ended at the latest.
+    /// The instant from which the timeout counts. It is read together with the Unix time in
+    /// `attempt.latest_at`, so that another process can compute from the stored record by when the
+    /// timeout must have expired.
     pub(super) started: Instant,
 }
 
 impl<'s> Run<'s> {
     /// Returns the reason why the work must not be polled, if there is one.
     ///
-    /// This reads the clocks instead of waiting for a timer. A process that resumes after a pause may
-    /// get an answer from its socket before any timer has fired, and the work would then go on to
-    /// charge under a lock that another process has taken.
+    /// This method reads the clocks instead of waiting for a timer. Suppose that the process is
+    /// suspended until its lock has expired. When it resumes, the work may get an answer from its
+    /// socket before any timer has fired, and would go on to charge under a lock that another
+    /// process has taken.
     pub(super) fn cancellation(&self) -> Option<Cancellation> {
         if let LeaseState::Lost(reason) = self.lease.state() {
             return Some(Cancellation::Lost(reason));
@@ -80,7 +85,7 @@ impl<'s> Run<'s> {
         self.settings.timeout.saturating_sub(self.started.elapsed())
     }
 
-    /// Runs the work until it returns, its timeout ends or the lock is lost.
+    /// Runs the work until it returns, its timeout expires, or the lock is lost.
     pub(super) async fn watch<T, F>(
         &self,
         work: impl FnOnce(Context) -> F,
@@ -125,8 +130,8 @@ impl<'s> Run<'s> {
         })
     }
 
-    /// Stores the value of the work, or the fact that it was done if `json` has the reason why there is
-    /// no value to store.
+    /// Stores the completed record, with the value of the work in `json`. If `json` is an `Err`,
+    /// the record only says that the work was done, and the error is logged as the reason.
     pub(super) fn save(mut self, json: Result<Bytes, String>) -> Boundary<'s, ()> {
         Box::pin(async move {
             let Some(record) = self.record.take() else { return };
@@ -135,8 +140,9 @@ impl<'s> Run<'s> {
                 Ok(json) => (Some(json), None),
                 Err(reason) => (None, Some(reason)),
             };
-            // The write may always be repeated. Even if it replaces the attempt of a rerun, it is
-            // right that the work was done.
+            // A failed write may always be retried, even after the lock has ended. The late write
+            // may then replace the in-progress record of a rerun, but what it stores is still true:
+            // the work was done.
             record.save(value::record(json, unix_seconds(*keep_for)), true).await;
             telemetry.count(Outcome::Done);
             if let Some(reason) = reason {
@@ -145,7 +151,9 @@ impl<'s> Run<'s> {
         })
     }
 
-    /// Stores how a run without a value has ended, and returns its error.
+    /// Stores the outcome of a run that has no value, and returns the error for the caller. After
+    /// `not_done`, the in-progress record is undone. In all other cases, the record gets the time
+    /// at which the run was interrupted.
     pub(super) fn fail(mut self, interruption: Interruption) -> Boundary<'s, Error> {
         Box::pin(async move {
             let telemetry = &self.settings.telemetry;
@@ -173,7 +181,8 @@ impl<'s> Run<'s> {
         })
     }
 
-    /// Takes the attempt back, because the run was cancelled before its work began.
+    /// Undoes the in-progress record of a run that was cancelled before its work began, and returns
+    /// the error for the caller.
     pub(super) async fn give_up(mut self, cancellation: Cancellation) -> Error {
         self.undo().await;
         let telemetry = &self.settings.telemetry;
@@ -183,8 +192,10 @@ impl<'s> Run<'s> {
         telemetry.unavailable(self.id, None, self.describe(cancellation).1)
     }
 
-    /// Removes the attempt of a first run. A rerun restores the earlier attempt instead, whose outcome
-    /// is still unknown, and whose delay does not begin again.
+    /// Puts the store back into the state that it had before this run. A first run removes its
+    /// in-progress record. A rerun restores the record of the earlier run instead, because the
+    /// outcome of that run is still unknown. The restored record has its original end, so the
+    /// `rerun_after` delay does not start again.
     async fn undo(&mut self) {
         let Some(record) = self.record.take() else { return };
         match self.earlier {
@@ -193,8 +204,8 @@ impl<'s> Run<'s> {
         }
     }
 
-    /// Keeps the key locked for one TTL after the work was cancelled. The last statement that the work
-    /// has sent may still be running, and a rerun must not overlap it.
+    /// Keeps the key locked for one TTL after the work was cancelled. The last statement that the
+    /// work has sent to a database may still be running, and a rerun must not overlap with it.
     fn keep_key(&self) {
         if let Some(record) = &self.record {
             Guard::keep_for_ttl(iter::once(&*record.writer().guard));
@@ -217,13 +228,15 @@ impl Drop for Run<'_> {
     fn drop(&mut self) {
         self.keep_key();
         let Some(record) = self.record.take() else { return };
-        // Without a runtime, the attempt stays as it is, and counts as a crash.
+        // Without a runtime, nothing can be written. The in-progress record stays as it is, so
+        // later calls treat this run like one whose process has crashed.
         let Ok(runtime) = Handle::try_current() else { return };
         let reason = if thread::panicking() { "panic" } else { "dropped" };
         let ended = ended_at(self.attempt, unix_now());
         let telemetry = Arc::clone(&self.settings.telemetry);
         let id = self.id;
-        // The task also logs, because a subscriber that panics during a panic would end the process.
+        // Log in the task and not here. This `drop` may run during a panic, and if the tracing
+        // subscriber then panicked too, the process would abort.
         let ending = async move {
             record.replace(ended).await;
             telemetry.count(Outcome::Failed(ErrorKind::OutcomeUnknown));

@@ -1,4 +1,5 @@
-//! Decides whether a call runs its work: looks the record up, takes its lock, and stores the attempt.
+//! Decides whether a call of `Once::run` runs its work: looks up the record, takes its lock, and
+//! stores an in-progress record.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,14 +21,15 @@ use crate::records::running::{Reruns, RunningRecord};
 use crate::records::store::record::unix_now;
 use crate::records::{Attempt, Entry, Label, Record, RecordId};
 
-/// The name of the locks of all calls, in the logs and metrics of `redlock-core`.
+/// The name under which all locks of `Once` appear in the logs and metrics of `redlock-core`.
 const LOCK_NAME: &str = "once";
 
-/// The expiry of an attempt, after which a redelivery would run the work again. It is the end of the
-/// year 9999 and not `u64::MAX`, which a custom store may cast to a time in the past.
+/// The expiry of an in-progress record, as a Unix time. Such a record must never expire, because a
+/// redelivered message would then run the work again. The value is the end of the year 9999 and not
+/// `u64::MAX`, which a custom store may cast to a signed integer, and so to a time in the past.
 const NEVER: u64 = 253_402_300_799;
 
-/// What a call does.
+/// The result of [`start`]: the call either runs the work, or returns the value of a stored record.
 #[expect(
     clippy::large_enum_variant,
     reason = "the large variant is the usual one, and is unpacked at once"
@@ -37,7 +39,9 @@ pub(super) enum Started<'s> {
     Replay(RecordId, Record),
 }
 
-/// Begins the call with this key.
+/// Begins the call with this key. Returns the completed record if the store has one. Otherwise
+/// takes the lock and stores an in-progress record, or returns the error that keeps the work from
+/// running.
 pub(super) fn start(settings: &Settings, key: String) -> Boundary<'_, Result<Started<'_>, Error>> {
     Box::pin(async move {
         let telemetry = &settings.telemetry;
@@ -53,7 +57,9 @@ pub(super) fn start(settings: &Settings, key: String) -> Boundary<'_, Result<Sta
             None => Known::ProbablyMissing,
             Some(Entry::Finished(record)) => return Ok(Started::Replay(id, record)),
             Some(Entry::Unfinished(attempt)) => {
-                // Only the lock shows whether a `RUNNING` attempt is in progress or was interrupted.
+                // An `ENDED` record belongs to an interrupted run, so the call can fail without
+                // taking the lock if no rerun is due. The run of a `RUNNING` record may be in
+                // progress or may have crashed, and only trying to take the lock shows which.
                 let until_rerun = settings.until_rerun(&attempt);
                 if attempt.fingerprint == ENDED && until_rerun != Some(Duration::ZERO) {
                     return Err(telemetry.refused(id, until_rerun));
@@ -67,13 +73,14 @@ pub(super) fn start(settings: &Settings, key: String) -> Boundary<'_, Result<Sta
     })
 }
 
-/// A call for which a shutdown waits.
+/// A call that has not begun its work yet. It is already registered, so `Redlock::finish_jobs`
+/// waits for it.
 struct Call<'s> {
     settings: &'s Settings,
     id: RecordId,
     running: RunningCall,
-    /// Whether the work of another call makes this call. A shutdown does not refuse it then, because
-    /// that work would stop halfway.
+    /// True if this call is made from within the work of another call. A shutdown does not reject a
+    /// nested call, because the outer work would then fail halfway.
     is_nested: bool,
 }
 
@@ -97,7 +104,8 @@ impl<'s> Call<'s> {
         self.settings.telemetry.error(self.id, ErrorKind::Stopping, None, None)
     }
 
-    /// Waits for the lock. A shutdown ends that wait, because another instance can take the message.
+    /// Waits for the lock of the record id. Unless the call is nested, a shutdown ends the wait
+    /// with `ErrorKind::Stopping`, because another instance can handle the message.
     async fn lock(&mut self) -> Result<Guard, Error> {
         let Settings { redlock, telemetry, .. } = self.settings;
         let request = redlock.lock(self.id.lock_key()).name(LOCK_NAME).wait(self.settings.wait());
@@ -121,14 +129,16 @@ impl<'s> Call<'s> {
         }
     }
 
-    /// Reads the record under its lock, and stores the attempt if the work may run.
+    /// Reads the record again under its lock, and stores an in-progress record if the work may run.
     async fn begin(self, guard: Guard, known: Known, label: Label) -> Result<Started<'s>, Error> {
         let Self { settings, id, running, .. } = self;
         let telemetry = &settings.telemetry;
         let lease = guard.lease().clone();
         let lock = CallLock { guard: Arc::new(guard), call: running };
         let store = Arc::clone(&settings.store);
-        // Even without `rerun_after`, another instance may have that setting, as during a deployment.
+        // Pass `Reruns::Allowed` even if this instance has no `rerun_after`. Another instance may
+        // have that setting, for example during a deployment, and may replace our in-progress
+        // record.
         let mut record = RunningRecord::new(lock, store, id, Some(lease.clone()), Reruns::Allowed);
 
         let mut plan = Plan::new(None, label);
@@ -162,8 +172,9 @@ impl<'s> Call<'s> {
             Start::Replay(finished) => Ok(Started::Replay(id, finished)),
             Start::Interrupted(too_early) => {
                 let TooEarly { earlier, until_rerun, has_crashed } = *too_early;
-                // Store the estimated end of a crashed run. Otherwise each call would estimate it
-                // again, and the delay would begin only with the end of the run's timeout.
+                // Store the estimated end of a crashed run, so that the delay counts from a fixed
+                // time. Otherwise each call would take its own current time as the end, and the
+                // delay would not begin until the run's timeout had expired.
                 if has_crashed && until_rerun.is_some() {
                     record.replace(earlier).await;
                 }
@@ -182,7 +193,8 @@ impl<'s> Call<'s> {
     }
 }
 
-/// The run for which an attempt is being stored. `Run` explains the fields.
+/// The fields of a [`Run`] that are chosen before its in-progress record is stored. `Run` documents
+/// them.
 struct Plan {
     attempt: Attempt,
     earlier: Option<Attempt>,
@@ -201,9 +213,10 @@ impl Plan {
 
 /// An interrupted run whose work may not run again yet, or not at all.
 struct TooEarly {
-    /// The attempt of that run, with its end.
+    /// The in-progress record of the interrupted run, with the end of that run in `latest_at`.
     earlier: Attempt,
     until_rerun: Option<Duration>,
-    /// Whether the store lacks that end.
+    /// True if the run did not store its end, as after a crash. The end in `earlier` is then an
+    /// estimate, which the store does not have yet.
     has_crashed: bool,
 }

@@ -23,8 +23,8 @@ pub(super) enum Outcome {
     Failed(ErrorKind),
 }
 
-/// The state that a `Once` and its clones share. An outage can interrupt thousands of calls, so each
-/// warning is logged at most once a minute.
+/// The state of the metrics and warnings that a `Once` and its clones share. An outage can
+/// interrupt thousands of calls, so each warning is logged at most once a minute.
 #[derive(Default)]
 pub(super) struct Telemetry {
     pub(super) name: Arc<str>,
@@ -43,8 +43,9 @@ impl Telemetry {
         telemetry
     }
 
-    /// Publishes the counters of incidents with the value 0, once for each metrics recorder. If a
-    /// counter first appeared with the value 1, an alert on its increase would miss the first incident.
+    /// Publishes the counters of the outcomes that indicate an incident with the value 0, once for
+    /// each metrics recorder. If a counter first appeared with the value 1, an alert on its
+    /// increase would miss the first incident.
     pub(super) fn register(&self) {
         self.registered.call(|| {
             for kind in [ErrorKind::OutcomeUnknown, ErrorKind::AlreadyDone, ErrorKind::Unavailable]
@@ -89,7 +90,7 @@ impl Telemetry {
         Error(Box::new(Details { kind, name: Arc::clone(&self.name), id, retry_after, source }))
     }
 
-    /// Returns an error after which the caller should retry soon.
+    /// Counts a failed call, and returns an error whose `retry_after` is [`MIN_RETRY_AFTER`].
     pub(super) fn retry_soon(&self, id: RecordId, kind: ErrorKind, source: BoxError) -> Error {
         self.error(id, kind, Some(MIN_RETRY_AFTER), Some(source))
     }
@@ -111,7 +112,9 @@ impl Telemetry {
         self.error(id, ErrorKind::Unavailable, Some(retry_after), Some(source))
     }
 
-    /// Returns the error for a call that has found an interrupted run, and may not run the work.
+    /// Returns the error for a call that has found an interrupted run, and is not allowed to run
+    /// the work again. If `retry_after` is `None`, an operator has to reconcile the record, so this
+    /// method also logs a warning.
     pub(super) fn refused(&self, id: RecordId, retry_after: Option<Duration>) -> Error {
         if retry_after.is_none() {
             warn_if_due!(
@@ -125,8 +128,8 @@ impl Telemetry {
         self.error(id, ErrorKind::OutcomeUnknown, retry_after, None)
     }
 
-    /// Logs that a run has ended without a value. The work's own error is left to the caller, because
-    /// it may be confidential.
+    /// Logs that a run was interrupted. The error that the work has returned is not logged, because
+    /// it may be confidential. The caller of `Once::run` gets it as the `source` of the `Error`.
     pub(super) fn interrupted(&self, id: RecordId, reason: &'static str) {
         warn_if_due!(
             self.interrupted,

@@ -1,6 +1,7 @@
 //! The stored form of a call's value: JSON in the body of a `Record`.
 //!
-//! The errors of serde quote the value, which may be confidential, so no message here includes them.
+//! The error messages of serde quote the value, which may be confidential. So the errors of this
+//! module never include serde's message.
 
 use std::any::type_name;
 
@@ -17,7 +18,8 @@ use crate::records::call::ENDED;
 /// The largest value that is stored, in bytes of JSON.
 const MAX_BYTES: usize = 1024 * 1024;
 
-/// Tells a value from a response that a recovery has stored under the same id.
+/// The `Content-Type` of a record that `Once` has stored. It distinguishes a value of the work from
+/// an HTTP response that was stored under the same id when the record was reconciled.
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/vnd.redlock.once+json");
 
 /// Returns the JSON of a value, or the reason why the value is not stored.
@@ -31,7 +33,8 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, String> {
     Ok(json.into())
 }
 
-/// Returns the record of finished work. Without `json`, the record only says that the work was done.
+/// Builds the completed record of a run. If `json` is `None`, the record has no value, and only
+/// says that the work was done.
 pub(super) fn record(json: Option<Bytes>, expires_at: u64) -> Record {
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, MEDIA_TYPE);
@@ -43,7 +46,8 @@ pub(super) fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, BoxError
     if !record.status.is_success() {
         return Err(format!("it was settled with the status {}", record.status.as_u16()).into());
     }
-    // A type without data, such as `()`, needs no stored value. These are the JSON forms of such types.
+    // A zero-sized type, such as `()`, needs no stored value. Create it from whichever of the empty
+    // JSON values it accepts.
     if size_of::<T>() == 0
         && let Some(unit) = ["null", "{}", "[]"].iter().find_map(|it| serde_json::from_str(it).ok())
     {

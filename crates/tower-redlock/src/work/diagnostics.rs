@@ -1,5 +1,5 @@
-//! The signs of a mistake in a handler. They lead to warnings, and never decide whether a retry
-//! runs.
+//! Observations that point to a mistake in a handler. They only lead to warnings, and never affect
+//! whether a retry runs the handler again.
 
 use std::time::Instant;
 
@@ -10,28 +10,31 @@ use super::refusal::Decision;
 
 #[derive(Default)]
 pub(super) struct Diagnostics {
-    /// Set if the handler has taken its `PendingRecord` as an argument or has called a method of
-    /// it. Also set if an inner `IdempotencyLayer` handles the request, because the handler then
-    /// gets the record of that layer. Without the flag, the layer may warn that the handler ignores
-    /// its record.
+    /// Set if the handler has taken its `PendingRecord` as an argument or has called one of its
+    /// methods. Also set if an inner `IdempotencyLayer` handles the request, because the handler
+    /// then gets the `PendingRecord` of the inner layer. If the flag is not set, the layer may warn
+    /// that the handler ignores its `PendingRecord`.
     pub(super) has_seen_record: bool,
     /// Set by `LockScope` while a `Locked` argument waits for its lock, so that `watch` does not
     /// count that wait as a sign that the handler has done work.
     pub(super) is_locking: bool,
     /// Set when the handler calls `LockScope::lock` or `lock_all`. A `Locked` argument does not set
-    /// it, because it is locked before the handler begins.
+    /// the flag, because its lock is acquired before the handler begins.
     pub(super) has_asked: bool,
-    /// Set by `watch` if a retry may run, although the handler had awaited something before its
-    /// lock was refused. The awaited call may have been work.
+    /// Set by `watch` if a retry may run the handler again, although the handler awaited something
+    /// before its first lock was refused. The awaited call may have been work, which the retry
+    /// would repeat.
     pub(super) has_waited_before: bool,
-    /// Set by `watch` to the status of a handler that has continued after its lock was refused, and
-    /// has then failed. That error may be stored.
+    /// Set by `watch` if the handler awaited something after its first lock was refused, and then
+    /// returned a different error. The value is the status of that error. The response is not
+    /// marked as `NothingDone`, so the layer may store it.
     pub(super) failure_after_refusal: Option<StatusCode>,
 }
 
 impl Diagnostics {
-    /// Notes that the response is the rejection of a lock for which the handler has asked a
-    /// `Redlock` directly. `mark` is the mark of that rejection.
+    /// Handles the rejection for a lock that the handler has requested directly from a `Redlock`,
+    /// at the time `asked_at`. Sets `has_waited_before` if the handler's `first_wait` came before
+    /// that request, and the rejection's `mark` lets a retry run the handler again.
     pub(super) fn note_own_lock(
         &mut self,
         asked_at: Instant,
@@ -44,7 +47,8 @@ impl Diagnostics {
         }
     }
 
-    /// Notes what was decided about a response with this status.
+    /// Sets the fields for the warnings that follow from `decision`. `status` is the status of the
+    /// handler's response.
     pub(super) fn note_decision(
         &mut self,
         decision: Decision,

@@ -1,4 +1,5 @@
-//! Checks for all combinations of its inputs whether a refused lock lets a retry run.
+//! Checks `Work::mark_if_nothing_done` for every combination of its inputs: whether the response is
+//! marked so that a retry runs the handler again, and which warnings are due.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ struct Case {
     needs_503: bool,
     waits_before_lock: bool,
     waits_after_refusal: bool,
-    /// An inner layer has already found a wait before a lock.
+    /// True if an inner layer has already noted that the handler waited before a refused lock.
     has_warned: bool,
     is_rejection: bool,
     own_lock: OwnLock,
@@ -25,7 +26,7 @@ struct Case {
     mark: Option<ResponseMark>,
 }
 
-/// When the handler has asked a `Redlock` directly for a lock.
+/// When the handler requested a lock directly from a `Redlock`, relative to its first wait.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum OwnLock {
     Never,
@@ -51,7 +52,8 @@ const MARKS: &[Option<ResponseMark>] = &[
     Some(ResponseMark::Saved { expires_at: 1 }),
 ];
 
-/// Returns one of `values`, which the lowest digit of `number` selects, and removes that digit.
+/// Reads `number` in base `values.len()`. Removes its lowest digit, and returns the element of
+/// `values` that has this digit as its index.
 fn pick<T: Copy>(number: &mut usize, values: &[T]) -> T {
     let value = values[*number % values.len()];
     *number /= values.len();
@@ -82,7 +84,7 @@ impl Case {
         (number == 0).then_some(case)
     }
 
-    /// States the rules without the code that applies them.
+    /// Returns the expected outcome. It restates the rules independently of the code under test.
     fn expected(self) -> Outcome {
         let is_error = self.status >= 400 || self.grpc_status == Some("10");
         let has_said_it_worked = self.has_begun || self.is_after_work;
@@ -128,7 +130,8 @@ impl Case {
         work
     }
 
-    /// Passes the response to `work`, and returns the mark that it then has.
+    /// Builds the response of this case, passes it to `Work::mark_if_nothing_done`, and returns the
+    /// mark that the response has afterwards.
     fn respond(self, work: &Work) -> Option<ResponseMark> {
         let earlier = Instant::now();
         let later = earlier + Duration::from_secs(1);
@@ -176,7 +179,8 @@ fn only_an_error_for_a_refused_first_lock_lets_a_retry_run() {
             warns_of_failure: work.failure_after_refusal().map(|status| status.as_u16()),
         };
         assert_eq!(outcome, case.expected(), "{case:?}");
-        // A refusal counts once, so a second response keeps the mark that it has.
+        // The first response has reset `is_refused`, so the mark of a second response stays
+        // unchanged.
         assert_eq!(case.respond(&work), case.mark, "{case:?}");
         count += 1;
     }

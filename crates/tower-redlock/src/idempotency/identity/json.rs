@@ -22,7 +22,8 @@ impl<'t> Json<'t> {
         self.0
     }
 
-    /// Follows a JSON pointer (RFC 6901). Of two fields with one name, the last one counts.
+    /// Returns the value at a JSON pointer (RFC 6901). If an object has two fields with the same
+    /// name, the last one is used.
     pub(crate) fn pointer(self, pointer: &str) -> Option<Self> {
         pointer.split('/').skip(1).try_fold(self, |value, step| {
             if value.0.starts_with('[') {

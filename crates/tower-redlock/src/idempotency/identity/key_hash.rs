@@ -1,4 +1,4 @@
-//! The hash by which the log names an idempotency key.
+//! The hash that is logged in place of an idempotency key.
 
 use std::fmt;
 

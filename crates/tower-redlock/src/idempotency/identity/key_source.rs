@@ -14,17 +14,18 @@ use super::json::Json;
 use crate::key::KeyRejection;
 use crate::key::idempotency_key::{HEADER, MAX_LEN, display_name, in_header};
 
-/// The number of bytes of a `Content-Encoding` that a warning quotes.
+/// The maximum number of bytes of a `Content-Encoding` header that a warning quotes.
 const MAX_QUOTE: usize = 32;
 
 type Find = Arc<dyn Fn(&Parts, &Bytes) -> Result<Option<String>, KeyRejection> + Send + Sync>;
 
-/// Where a request has its idempotency key. `Display` names that header or field for error
-/// messages.
+/// The part of a request that contains its idempotency key. `Display` names that header or field
+/// for error messages.
 #[derive(Clone)]
 pub(crate) enum KeySource {
     Header(HeaderName),
-    /// A field of the JSON body, with its pointer, its description and the function that reads it.
+    /// A field of the JSON body. The values are its JSON pointer, its description for error
+    /// messages, and the function that reads it.
     Field(String, Arc<str>, Find),
     /// A description for error messages, and a function that extracts the key from the request and
     /// its body.
@@ -32,7 +33,8 @@ pub(crate) enum KeySource {
 }
 
 impl KeySource {
-    /// `field` is the name of a field, or a JSON pointer (RFC 6901).
+    /// Creates a source that reads the key from the JSON body. `field` is the name of a top-level
+    /// field, or a JSON pointer (RFC 6901) if it starts with `/`.
     pub(crate) fn json(field: &str) -> Self {
         let pointer = if field.starts_with('/') {
             field.to_owned()
@@ -47,7 +49,8 @@ impl KeySource {
         Self::Field(pointer, name, Arc::new(find))
     }
 
-    /// Returns whether both are known to find the same key.
+    /// Returns true if both sources read the same header, or the same JSON field. Functions can't
+    /// be compared, so two `Request` sources never count as the same.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Header(one), Self::Header(other)) => one == other,
@@ -77,7 +80,7 @@ impl KeySource {
         }
     }
 
-    /// Returns the error of a request without a key.
+    /// Returns the rejection for a request that needs an idempotency key and has none.
     pub(crate) fn missing(&self) -> KeyRejection {
         match self {
             Self::Header(name) if *name == HEADER => {
@@ -89,10 +92,12 @@ impl KeySource {
 }
 
 /// Returns the idempotency key at this JSON pointer. `location` describes the field in errors.
-/// `warned` limits the warning about a compressed body, which any client can cause.
+/// `warned` ensures that the warning about a compressed body is logged only once, because any
+/// client can trigger it.
 ///
-/// Invalid JSON is an error and not a missing key. Such a body may still contain a key. If that key
-/// counted as missing, a layer with `optional` would run the handler again for each retry.
+/// Invalid JSON is an error, and does not count as a missing key. Such a body may still contain a
+/// key. If that key counted as missing, a layer with `optional` would run the handler again for
+/// each retry.
 fn in_json(
     parts: &Parts,
     body: &[u8],

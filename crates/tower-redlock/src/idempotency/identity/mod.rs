@@ -1,5 +1,9 @@
-//! The facts that identify a request: its caller, its idempotency key and its payload. The record
-//! id and the fingerprint are computed from these facts.
+//! Identifies a request by its caller, its idempotency key and its payload.
+//!
+//! Two hashes are computed from a request. The *record id* covers the service name, the caller, the
+//! method, the path and the idempotency key, and selects the entry in the store. The *request
+//! fingerprint* also covers the payload, and shows whether a request with the same id is a retry,
+//! or reuses the key for something else.
 
 pub(super) mod caller;
 mod fingerprint;

@@ -1,4 +1,6 @@
-//! Splits multipart bodies, because clients choose a new boundary each time they build a body.
+//! Splits a multipart body at its boundaries, so that the request fingerprint can leave them out.
+//! Clients choose a new boundary each time they build a body, so a retry would otherwise look like
+//! a different request.
 
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
@@ -25,11 +27,13 @@ pub(crate) fn parts<'b>(headers: &HeaderMap, body: &'b [u8]) -> Option<Vec<&'b [
     (parts.len() > 1).then_some(parts)
 }
 
-/// Returns the boundary. It has 1 to 70 characters, none of which is a semicolon (RFC 2046, section
-/// 5.1.1).
+/// Returns the `boundary` parameter of a multipart content type. A boundary has 1 to 70 characters,
+/// none of which is a semicolon (RFC 2046, section 5.1.1), so it is safe to split the header at
+/// semicolons.
 ///
-/// Stored fingerprints depend on the result. The `mime` crate would change them, because it refuses
-/// a space before a semicolon, and a boundary such as `----=_Part_1` without quotes.
+/// Stored fingerprints depend on the result, so don't replace this parser with the `mime` crate.
+/// That crate rejects a space before a semicolon, and an unquoted boundary such as `----=_Part_1`,
+/// which would change the fingerprints of such requests.
 fn boundary(content_type: &str) -> Option<&str> {
     let mut parameters = content_type.split(';').map(str::trim);
     let essence = parameters.next()?;

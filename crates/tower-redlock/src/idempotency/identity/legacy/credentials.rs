@@ -1,8 +1,8 @@
 //! Guesses the caller of a request from its credentials.
 //!
-//! Do not change the lists of headers, claims and parameters here and in the files beside this one.
-//! Stored ids and fingerprints depend on them, so after a change a retry would run again or be
-//! refused.
+//! Do not change the lists of headers, JWT claims and parameters in this file or in the other files
+//! of `legacy/`. Stored ids and fingerprints depend on them, so after a change, a retry would run
+//! the handler again or be rejected.
 
 use std::iter;
 
@@ -15,7 +15,8 @@ use crate::records::fingerprint::hash;
 
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
-/// The headers whose values identify a caller that the application does not name.
+/// The headers whose values are hashed into a legacy id, in place of the result of a `caller`
+/// function.
 pub(super) static CALLER_HEADERS: [HeaderName; 2] = [AUTHORIZATION, API_KEY];
 
 impl Caller {

@@ -1,8 +1,10 @@
-//! The ids that a request had in a layer without `caller`, for `previously_without_caller`.
+//! Computes the record ids that a request had in a layer without `caller`, so that
+//! `previously_without_caller` can find its entry.
 //!
-//! Version 0.2 let a layer guess the caller from the [`credentials`] of a request. The id from that
-//! guess is the request's *legacy id*. No id in this module may change, because stored records have
-//! them.
+//! A store may still contain entries from such a layer, which guessed the caller from the
+//! [`credentials`] of each request. The record id that results from this guess is the request's
+//! *legacy id*. The computation of the ids in this module must not change, because those entries
+//! could then not be found.
 
 mod credentials;
 pub(crate) mod owner;
@@ -24,18 +26,25 @@ use crate::spelling;
 pub(crate) struct LegacyIds {
     /// The legacy id for the normalized headers.
     pub(crate) usual: RecordId,
-    /// The legacy id for the headers as sent, such as `bearer` for `Bearer`, if that id differs.
+    /// The legacy id for the raw headers, if it differs from `usual`. For example, a client may
+    /// send `bearer`, which is normalized to `Bearer`.
     as_sent: Option<RecordId>,
-    /// The id of the request's *alias*, if it has a JWT or a signature. This id hashes only the
-    /// [`subject`], so it stays the same when the access token is refreshed. The entry under it has
-    /// the legacy id of the first request in the place of a fingerprint.
+    /// The id of the request's *alias*: a second entry that a layer without `caller` may have
+    /// stored, which leads a retry with a refreshed access token to the entry of the first request.
+    /// `None` if the request has neither a JWT nor a signature.
+    ///
+    /// In place of the whole token, this id hashes only the user that the token names (its
+    /// [`subject`]), so it stays the same when the token is refreshed. The fingerprint field of the
+    /// alias contains the legacy id of the first request.
     pub(crate) alias: Option<RecordId>,
-    /// Decides who gets a stored response. `None` if the layer ignored credentials.
+    /// The credentials that decide whether the request may get a response that is stored under a
+    /// legacy id. `None` if the layer that stored the entries ignored credentials.
     pub(crate) owner: Option<Owner>,
 }
 
 impl LegacyIds {
-    /// Returns the ids of a layer that guessed the caller.
+    /// Returns the ids that the request had in a layer that guessed the caller from its
+    /// credentials.
     pub(crate) fn guessed(service: &str, source: &KeySource, parts: &Parts, key: &str) -> Self {
         let id_of = |caller| RecordId::new(service, parts, caller, key);
         let spelled = spelling::usual(parts);
@@ -52,13 +61,15 @@ impl LegacyIds {
         }
     }
 
-    /// Returns the id of a layer that had only `webhooks`, which ignores credentials.
+    /// Returns the id that the request had in a layer with `webhooks` and no other caller setting.
+    /// Such a layer ignores credentials.
     pub(crate) fn anonymous(service: &str, parts: &Parts, key: &str) -> Self {
         let usual = RecordId::new(service, parts, Caller::anonymous(), key);
         Self { usual, as_sent: None, alias: None, owner: None }
     }
 
-    /// Returns the legacy id in each spelling, the normalized one first.
+    /// Returns the legacy id for the normalized headers, and then the one for the raw headers if it
+    /// differs.
     pub(crate) fn spellings(&self) -> impl Iterator<Item = RecordId> + use<> {
         iter::once(self.usual).chain(self.as_sent)
     }

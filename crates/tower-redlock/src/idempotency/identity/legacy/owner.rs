@@ -1,15 +1,16 @@
 //! Decides who gets the response that is stored under a legacy id.
 //!
-//! That id includes only the credentials in `Authorization` and `X-Api-Key`. Two users
-//! who sign in with cookies and choose the same idempotency key have the same id, and must not get
-//! each other's responses.
+//! A legacy id includes only the credentials in `Authorization` and `X-Api-Key`. So two users who
+//! sign in with cookies and choose the same idempotency key have the same legacy id, but they must
+//! not get each other's responses.
 //!
-//! So all other credentials are hashed into the fingerprint, and a request whose credentials differ
-//! from those of the first request is refused. The other credentials can't be part of the id:
-//! cookies may change before a retry, which would then get a new id and run again.
+//! Cookies and all other credentials are therefore hashed into the request fingerprint, and a
+//! request whose credentials differ from those of the first request is rejected. These credentials
+//! can't be part of the id: cookies may change before a retry, which would then get a new id and
+//! run the handler again.
 //!
-//! The other credentials are not compared if the idempotency key is random, because no other user
-//! can know such a key.
+//! If the idempotency key is random, cookies and similar credentials are not compared, because no
+//! other user can know such a key.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +21,9 @@ use super::random_key::is_random;
 use crate::idempotency::identity::key_source::KeySource;
 use crate::records::fingerprint::{Fingerprint, hash};
 
-/// The stored header that labels a record under a legacy id, because stores have no field for such
-/// a label. It is removed from each replay. Its name and its values must not change.
+/// A header in a stored response that carries a note about a record under a legacy id: [`OF_GUEST`]
+/// or [`COPY`]. The note is a header because stores have no field for it, and it is removed from
+/// each replay. Stored records contain the header, so its name and its values must not change.
 pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 
 /// A header counts as a credential if its name contains one of these strings.
@@ -51,17 +53,18 @@ const NOT_CREDENTIAL_WORDS: [&str; 7] =
     ["captcha", "csrf", "fencing", "idempotency", "sec-fetch", "user-agent", "xsrf"];
 
 /// The value of [`NOTE`] if the request had no credentials at all. The sender of such a request is
-/// called a guest. The label keeps a guest's response from being replayed to a user with cookies.
+/// called a guest. This note keeps a guest's response from being replayed to a user with cookies.
 ///
-/// The label is needed because the fingerprint can't show that a request had no credentials. A
-/// guest's fingerprint covers only the payload. But version 0.2.1 stored payload-only fingerprints
-/// for users with cookies too, and the retries of those users still have to match their records. So
-/// the layer can't simply refuse a user with cookies whenever the stored fingerprint is
+/// The note is needed because the fingerprint can't show that a request had no credentials. A
+/// guest's fingerprint covers only the payload. But the store may also contain payload-only
+/// fingerprints of users with cookies, and the retries of those users still have to match their
+/// records. So the layer can't simply reject a user with cookies whenever the stored fingerprint is
 /// payload-only.
 const OF_GUEST: &str = "guest";
 
-/// The value of [`NOTE`] in the copy of a response, which versions up to 0.3.0 stored under the
-/// legacy id of a request that had a caller.
+/// The value of [`NOTE`] in a copy of a response. A store may still contain such copies under the
+/// legacy ids of requests that had a caller, and ran under their own ids. This crate writes no
+/// copies, and only recognizes them in order to ignore them.
 const COPY: &str = "copy";
 
 pub(crate) fn is_copy(record: &HeaderMap) -> bool {
@@ -79,9 +82,9 @@ pub(crate) struct Owner {
     /// The hash of the credentials that are not part of the record id, such as cookies. `None` if
     /// the request has none.
     others: Option<[u8; 32]>,
-    /// Whether the request has `Authorization` or `X-Api-Key`, which are hashed into the record id.
+    /// True if the request has `Authorization` or `X-Api-Key`, which are hashed into the record id.
     is_in_id: bool,
-    /// Whether the idempotency key looks random. Only the sender of the first request knows such a
+    /// True if the idempotency key looks random. Only the sender of the first request knows such a
     /// key, so cookies and similar credentials need not match.
     has_random_key: bool,
 }
@@ -113,7 +116,8 @@ impl Owner {
         }
     }
 
-    /// Returns the hash of the credentials, such as cookies, that a retry has to repeat.
+    /// Returns the hash of the credentials, such as cookies, that must be the same in a retry.
+    /// Returns `None` if the request has no such credentials, or if its idempotency key is random.
     fn bound_to(self) -> Option<[u8; 32]> {
         if self.has_random_key {
             return None;
@@ -127,9 +131,9 @@ impl Owner {
         self.bound_to().map_or(payload, |credentials| payload.owned_by(&credentials))
     }
 
-    /// Returns whether a request with this owner and `payload` is a retry of the entry whose
-    /// fingerprint is `stored`. `record` has the headers of the stored response, and is `None` for
-    /// an attempt.
+    /// Returns true if a request with these credentials and this `payload` is a retry of the
+    /// request whose entry has the fingerprint `stored`. `record` has the headers of the stored
+    /// response, and is `None` for an in-progress record.
     pub(crate) fn fits(
         self,
         payload: Fingerprint,
@@ -137,8 +141,9 @@ impl Owner {
         record: Option<&HeaderMap>,
     ) -> bool {
         if self.has_random_key {
-            // Compare only the payload. Version 0.2.2 recognized fewer keys as random, so it may
-            // have hashed credentials into `stored`.
+            // Compare only the payload half of the fingerprints. Some stored entries have
+            // credentials hashed into the other half despite a random key, because they were
+            // written when fewer formats of keys counted as random.
             return stored.has_payload_of(payload);
         }
         let is_of_guest = record.is_some_and(|record| has_note(record, OF_GUEST));

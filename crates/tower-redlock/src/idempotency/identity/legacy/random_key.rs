@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 /// Returns whether the key is a UUID of version 4 or 7, 32 hexadecimal digits or a ULID. Base64
 /// does not count, because a Base64 string may be a hash instead of a random value.
 ///
-/// With `may_have_more`, it is enough that the key contains such a value. That is weaker evidence:
-/// in `buy-<uuid>`, the UUID may name a product.
+/// If `may_have_more` is true, the key only has to contain such a value, and may have other text
+/// around it. That is weaker evidence of a random key: in `buy-<uuid>`, the UUID may name a
+/// product.
 pub(crate) fn is_random(key: &str, may_have_more: bool) -> bool {
     let lowercase = key.to_ascii_lowercase();
     let words: Vec<_> = lowercase.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
@@ -18,6 +19,7 @@ pub(crate) fn is_random(key: &str, may_have_more: bool) -> bool {
     }
 }
 
+/// Returns true if `word` is a ULID or 32 hexadecimal digits, and looks random.
 fn is_number(word: &str) -> bool {
     let is_of_ulid = |digit: u8| !b"ilou".contains(&digit);
     let is_ulid = word.len() == 26 && word.starts_with('0') && word.bytes().all(is_of_ulid);
@@ -35,8 +37,8 @@ fn is_hex(text: &str) -> bool {
     text.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Returns whether the number has a letter and at least 8 different digits. Most counters and
-/// timestamps that are padded to the length of a random value fail this test.
+/// Returns true if `number` contains a letter and at least 8 different characters. Most counters
+/// and timestamps that are padded to the length of a random value fail this test.
 fn is_varied(number: &str) -> bool {
     let digits: BTreeSet<u8> = number.bytes().collect();
     digits.len() >= 8 && digits.iter().any(u8::is_ascii_lowercase)

@@ -2,7 +2,7 @@
 //! the same when a retry has a new token or signature.
 //!
 //! The layer verifies neither JWTs nor signatures, so a client can claim any subject. A matching
-//! subject is therefore used only to refuse a request, and never to replay a response.
+//! subject is therefore used only to reject a request, and never to replay a response.
 
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
