@@ -1,5 +1,9 @@
-//! Decides whether this process may write its configuration to an empty server. The first
-//! configuration that is written applies to all processes.
+//! Decides whether this process may write its configuration to an empty server.
+//!
+//! A server stores the first configuration that it gets, and rejects processes with a different
+//! one. Suppose that a server rejects a misconfigured process, and then restarts empty. If that
+//! process reconnected first and wrote its configuration, the server would reject all other
+//! processes. So a process that was rejected lets the others go first.
 
 use std::time::Duration;
 
@@ -9,25 +13,28 @@ use tokio::time::Instant;
 use super::report::{Quarantine, Reason};
 use super::state::State;
 
-/// If a server has refused this process and then loses its data, this process waits for this time
-/// before it writes its configuration to that server. The processes that the server had accepted
-/// can then write their configuration first.
+/// How long this process waits before it writes its configuration to a server that has rejected it,
+/// and has then lost its data. The processes that the server had accepted can write their
+/// configuration in this time.
 const HEAD_START: Duration = Duration::from_secs(5);
 
-/// Whether a server accepts the settings of this process.
+/// Whether a server accepts or rejects the configuration of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ConfigAcceptance {
     #[default]
     Unknown,
     Accepted,
     Refused,
-    /// The server is empty now. It refused this process before it lost its data.
+    /// The server rejected this process, and has lost its data since. `since` is when this process
+    /// noticed the loss.
     Empty {
         since: Instant,
     },
 }
 
 impl ConfigAcceptance {
+    /// True if the server rejects this process, or did so until it lost its data less than
+    /// [`HEAD_START`] ago.
     fn is_outranked(self) -> bool {
         match self {
             Self::Unknown | Self::Accepted => false,
@@ -37,7 +44,7 @@ impl ConfigAcceptance {
     }
 }
 
-/// Whether each server of a group accepts the settings of this process.
+/// Whether each server of a group accepts the configuration of this process.
 #[derive(Debug)]
 pub(crate) struct ConfigAcceptances(Mutex<Box<[ConfigAcceptance]>>);
 
@@ -46,21 +53,23 @@ impl ConfigAcceptances {
         Self(Mutex::new((0..servers).map(|_| ConfigAcceptance::default()).collect()))
     }
 
-    /// Remembers whether a server refuses this process.
+    /// Records whether the server with the index `server` accepts this process, from the `state`
+    /// that it has just reported.
     pub(crate) fn observe(&self, server: usize, state: &State) {
         let mut acceptances = self.0.lock();
         let Some(acceptance) = acceptances.get_mut(server) else { return };
         *acceptance = match (state, *acceptance) {
             (State::Refused(_), _) => ConfigAcceptance::Refused,
-            // The server is empty, and this process has not written a server record (number 0).
+            // The server is empty. The quarantine number 0 means that this process has not written
+            // a server record to it.
             (State::Quarantined(Quarantine { number: 0, reason: Reason::New, .. }), before) => {
                 match before {
                     ConfigAcceptance::Refused => ConfigAcceptance::Empty { since: Instant::now() },
                     before => before,
                 }
             }
-            // The server no longer refuses this process, but only because it was restored from a
-            // snapshot. That snapshot may show a resharding that has ended since. So treat the
+            // The server has stopped rejecting this process, but only because it was restored from
+            // a snapshot. The snapshot may show a resharding that has ended since, so treat the
             // server like an empty one.
             (State::Quarantined(Quarantine { number: 0, .. }), ConfigAcceptance::Refused) => {
                 ConfigAcceptance::Empty { since: Instant::now() }
@@ -73,9 +82,9 @@ impl ConfigAcceptances {
         };
     }
 
-    /// Whether this process must let accepted processes configure an empty server first. That is
-    /// the case if this server has refused the process. It is also the case if another server of
-    /// the group has refused the process, and no server accepts it.
+    /// True if this process must not write to `server` yet, so that accepted processes can
+    /// configure it first. That is the case if `server` has rejected this process, or if another
+    /// server of the group has rejected it and no server accepts it.
     pub(crate) fn yields(&self, server: usize) -> bool {
         let acceptances = self.0.lock();
         let is_refused_here = acceptances.get(server).is_some_and(|own| own.is_outranked());
@@ -91,7 +100,8 @@ mod tests {
     use crate::protocol::stage::Stage;
     use crate::protocol::votes::ServerAnswer;
 
-    /// The state of a server in which nothing was changed.
+    /// The state that a server reports to a call that was not allowed to write, which has the
+    /// quarantine number 0.
     fn unchanged(reason: Reason) -> State {
         State::Quarantined(Quarantine {
             number: 0,

@@ -1,8 +1,9 @@
-//! The witness of a batch: the reads that decide which of its votes count in the default mode.
+//! The *data-loss check*: the commands at the end of a batch that show whether the server still has
+//! its data. In the default mode, the votes of a batch count only if this check passes.
 //!
-//! A server that lost its data may grant a key that is still locked. So after the votes of each
-//! batch, the server reports whether it still has the counters and the dataset of its incarnation,
-//! and whether it has evicted keys.
+//! A server that has lost its data may grant a key that is still locked. So after the votes of each
+//! batch, the server reports whether it still has the fencing counters and the replication id of
+//! the [`Incarnation`] that the connection knows, and whether it has evicted keys.
 
 use std::sync::Arc;
 
@@ -11,26 +12,28 @@ use crate::protocol::op::Op;
 use crate::protocol::reply::Reply;
 use crate::protocol::votes::{Counter, ServerAnswer, Vote};
 
-/// Decides whether a batch ends with a read of a fencing counter, which proves that the server has
-/// not lost its data.
+/// Decides whether a batch ends with a read of a fencing counter. If the counter still exists, the
+/// server has not lost its data.
 ///
-/// An acquisition that raises a counter also proves that the server has kept its data. So the read
-/// is skipped if the only votes of a batch are acquisitions, and the previous acquisitions raised a
-/// counter. Skipping the read is safe even if an acquisition then raises no counter. Such an
-/// acquisition has no fencing token yet and needs an `Op::Raise`, and a batch with that operation
-/// always includes the read.
+/// An acquisition that raises a counter shows the same, because only an existing counter can be
+/// raised. So the read is skipped if all votes of the batch are acquisitions, and the last batch
+/// with acquisitions raised a counter.
+///
+/// That is safe even if an acquisition then raises no counter. Such an acquisition has no fencing
+/// token yet, so it needs an `Op::Raise`, and a batch with an `Op::Raise` always includes the read.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CounterReads {
     has_raised: bool,
 }
 
 impl CounterReads {
-    /// Whether a batch with these operations needs the read.
+    /// True if a batch with these operations has to read a fencing counter.
     pub(crate) fn are_needed(self, mut ops: impl Iterator<Item = Op>) -> bool {
         !self.has_raised || ops.any(|op| op.is_vote() && !matches!(op, Op::Acquire { .. }))
     }
 
-    /// Remembers whether the last acquisitions have raised a counter.
+    /// Records whether the acquisitions of a batch have raised a counter. A batch without
+    /// acquisitions changes nothing.
     pub(crate) fn observe(&mut self, data_loss_check: &DataLossCheck) {
         if let Some(raised) = &data_loss_check.raised {
             self.has_raised = raised.as_ref().is_ok_and(|raised| *raised > 0);
@@ -38,20 +41,22 @@ impl CounterReads {
     }
 }
 
-/// The report of a server after the votes of a batch.
+/// The result of the data-loss check of one batch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DataLossCheck {
-    /// The number of counters that were raised, or the error.
+    /// The number of fencing counters that the batch's acquisitions have raised, or the error of
+    /// the `ZADD` that raises them. `None` if the batch has no acquisition.
     pub(crate) raised: Option<Result<usize, Arc<str>>>,
     /// The reason why the server may have lost data since its incarnation began. It is `None` if
     /// the server has kept its data.
     pub(crate) lost: Option<Arc<str>>,
-    /// The microseconds by which the server's clock was ahead of the client's, if that is too much.
+    /// By how many microseconds the server's clock was ahead of ours, or behind if negative. `None`
+    /// unless the difference exceeds `max_clock_skew`.
     pub(crate) clock_skew: Option<i64>,
 }
 
 impl DataLossCheck {
-    /// Applies this report to the replies of its batch. Each vote that does not count is replaced
+    /// Applies this result to the replies of its batch. Each vote that does not count is replaced
     /// by an error. Each granted vote is marked with whether it has raised its fencing counter.
     pub(crate) fn apply(
         &self,
@@ -107,7 +112,7 @@ impl DataLossCheck {
     }
 }
 
-/// Returns the first of the replies that says that the server's clock is wrong.
+/// Returns the first answer in `replies` that reports a wrong server clock.
 pub(crate) fn skewed(replies: &[Reply]) -> Option<ServerAnswer> {
     replies.iter().find_map(|reply| match reply {
         Reply::Vote(vote) if matches!(vote.answer, ServerAnswer::Skewed { .. }) => {

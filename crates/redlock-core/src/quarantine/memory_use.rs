@@ -1,6 +1,6 @@
 //! How full a server is, and what it does when it is full.
 
-/// The share of its limit, in percent, from which a server is nearly full.
+/// A server counts as nearly full once it uses this percentage of its `maxmemory`.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// The percentage below which a server stops being nearly full. The gap to `NEARLY_FULL_PERCENT`
@@ -19,7 +19,7 @@ pub(crate) struct MemoryUse {
 /// What a full server does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
-    /// The server refuses writes.
+    /// The server rejects writes.
     NoEviction,
     /// The server evicts only keys with a TTL, which includes locks but not the server record.
     Volatile,
@@ -39,11 +39,13 @@ impl Policy {
 }
 
 impl MemoryUse {
-    /// The used share of the limit. Zero without a limit.
+    /// Returns `used` as a percentage of `limit`, or 0 if the server has no limit.
     pub(crate) fn percent(self) -> u64 {
         self.used.saturating_mul(100).checked_div(self.limit).unwrap_or_default()
     }
 
+    /// True if the server uses at least [`NEARLY_FULL_PERCENT`] of its limit. A server that
+    /// `was_nearly_full` stays so until it uses less than [`HAS_ROOM_PERCENT`].
     pub(crate) fn is_nearly_full(self, was_nearly_full: bool) -> bool {
         self.percent() >= if was_nearly_full { HAS_ROOM_PERCENT } else { NEARLY_FULL_PERCENT }
     }

@@ -1,8 +1,12 @@
 //! When a server's report was made, and what that tells about the server's clock.
 //!
-//! A request or a reply can be delayed, for example while this process is suspended. So only the
-//! earliest and the latest possible moment of a report are known. Code that needs the moment of a
-//! report uses the bound with which a delay does no harm:
+//! A server makes its report at some moment between the sending of the request and the reading of
+//! the reply. Either can be delayed, for example while this process is suspended, so only these two
+//! bounds are known. Code that needs the moment of a report uses the bound that is safe if there
+//! was a delay.
+//!
+//! For example, a request is sent at 0 s, and its reply, read at 2 s, says that the quarantine has
+//! 10 s left. The quarantine ends between 10 s and 12 s, so this process waits until 12 s.
 //!
 //! | question | bound |
 //! |---|---|
@@ -34,7 +38,7 @@ impl Observed {
         Self { earliest: sent_at, latest: Instant::now() }
     }
 
-    /// Returns the bounds for a report that this process makes up itself, without a request to the
+    /// Returns the bounds for a report that this process creates itself, without a request to the
     /// server. Both bounds are the present moment.
     pub(crate) fn now() -> Self {
         let now = Instant::now();
@@ -49,19 +53,24 @@ impl Observed {
 /// The estimate of a server's clock, from all its reports so far. Times are in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServerClock {
-    /// The server's time at `Proposals::origin`. The estimate is a lower bound, because proposed
-    /// fencing tokens follow it. After a loss of data the counters begin again at the server's real
-    /// time, so a delayed request must not push the tokens ahead of that time
-    /// (`model --mutant M58`).
+    /// What the server's clock showed at `Proposals::origin`, a fixed instant of this process.
+    ///
+    /// The estimate is a lower bound, because this process proposes fencing tokens from it. After a
+    /// loss of data the fencing counters begin again at the server's real time, so earlier tokens
+    /// must not be ahead of that time, even if a request was delayed (`model --mutant M58`).
     pub(crate) at_origin: u64,
     /// The shortest round-trip time that was observed.
     pub(crate) round_trip: u64,
 }
 
 impl ServerClock {
-    /// Updates the estimate `before` with a `time` that the server read within `observed`. The
-    /// estimate moves only as far as needed to fit these bounds, so a slow reply, whose bounds are
-    /// wide, changes nothing.
+    /// Updates the estimate `before` with a `time` that the server read from its clock within
+    /// `observed`.
+    ///
+    /// The estimate moves only as far as needed to fit the new report. For example, a request is
+    /// sent 10 µs after `origin`, its reply is read at 30 µs, and `time` is 1,000. Then `at_origin`
+    /// lies between 970 and 990: an estimate of 980 stays, and one of 960 becomes 970. A slow reply
+    /// has wide bounds, and so changes nothing.
     pub(crate) fn of(before: Option<Self>, time: u64, observed: Observed, origin: Instant) -> Self {
         let at_origin_if =
             |moment: Instant| time.saturating_sub(micros(moment.saturating_duration_since(origin)));

@@ -11,17 +11,21 @@ use tokio::time::Instant;
 
 use super::state::{Report, State};
 
-/// The number of reads that waiting lock requests may cause in quick succession. Thanks to these
-/// reads, a request right after `provision` succeeds, unless many requests were refused just
-/// before.
+/// The number of reads that waiting lock requests may cause in quick succession. These reads let a
+/// lock request notice at once that `provision` has ended the quarantine, unless other requests
+/// have just used up the burst.
 const BURST: u32 = 10;
 
+/// A rate limiter for the reads of one server's state.
 #[derive(Debug)]
 pub(crate) struct ReadPace {
+    /// The time between two reads while no lock request waits: a tenth of a quarantine, and at most
+    /// 1 s.
     interval: Duration,
-    /// Tracks the budget for reads as a point in time: the later the time, the more of the budget
-    /// is spent. Each read moves the time forward by two thirds of `interval`. So the budget for a
-    /// burst grows back while reads are rare.
+    /// The budget for reads, stored as a point in time. Each read moves it forward by two thirds of
+    /// `interval`. The budget is full if the time is in the past, and used up if it is more than
+    /// [`BURST`] such steps ahead. One read per `interval` spends less than the time that passes,
+    /// so the budget grows back.
     spent_until: Mutex<Instant>,
 }
 
@@ -43,7 +47,7 @@ impl ReadPace {
 
     /// Returns the earliest time at which a connection may read the state again, or `None` if it
     /// need not wait. `own` is the last report on that connection, and `newest` is the last report
-    /// on any connection to the server.
+    /// on any connection to the server. `locks_wait` is true if commands are queued for the server.
     pub(crate) fn not_before(
         &self,
         own: &Report,

@@ -18,7 +18,7 @@ impl<K, V> Default for Expiring<K, V> {
 }
 
 impl<K: Hash + Eq, V> Expiring<K, V> {
-    /// Whether a value that expires at `until` still exists. Like Redis, this map keeps a value for
+    /// True if a value that expires at `until` still exists. Like Redis, this map keeps a value for
     /// the whole of its last millisecond.
     fn is_alive(until: u64, now: u64) -> bool {
         now <= until

@@ -1,4 +1,4 @@
-//! Refuses a cluster node or a Sentinel that was configured with the URL of a single server. The
+//! Rejects a cluster node or a Sentinel that was configured with the URL of a single server. The
 //! error names the URL to use instead.
 
 use crate::cause::{Cause, CauseKind};
@@ -13,8 +13,9 @@ const IS_SENTINEL: &str = "it is a Sentinel; use redis+sentinel://s1:26379,s2:26
                            and the name that follows `sentinel monitor` in their configuration, and then your \
                            database if you use one";
 
-/// Adapts the `failed` checks if the server is a Sentinel or a cluster node. Cluster mode is fine
-/// with a cluster URL. With the wrong kind of URL, the error names the right one.
+/// Adapts the list of `failed` checks if the server is a Sentinel or a cluster node. A cluster node
+/// passes the mode check if it was configured with a cluster URL. Otherwise the mode check fails,
+/// with an error that names the kind of URL to use.
 pub(super) fn adapt_checks(
     mut failed: Vec<(ServerCheck, String)>,
     info: &ServerInfo,
@@ -41,7 +42,7 @@ pub(super) fn adapt_checks(
     failed
 }
 
-/// Refuses the connection of a `KeyReader` to a Sentinel, or to a cluster node that does not have
+/// Rejects the connection of a `KeyReader` to a Sentinel, or to a cluster node that does not have
 /// all lock keys. A listing of that server's keys would silently miss locks.
 pub(super) async fn check_reader(
     connection: &mut PrimaryConnection,

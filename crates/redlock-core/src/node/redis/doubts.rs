@@ -1,8 +1,9 @@
-//! Reasons not to go back to a connection that has missed a deadline.
+//! Decides whether a lane may go back to a connection that has missed a deadline.
 //!
-//! A [late connection](crate::node::lane) skips the handshake that a new one would run. So it must
-//! not be used again once any other connection has found a problem that such a handshake would
-//! reveal: another server at the address, or a server that fails a check.
+//! A [lane](crate::node::lane) keeps such a *late connection* while it opens a new one, and may use
+//! it again if it catches up. The late connection then skips the handshake that a new one would
+//! run. So it must not be used again once any other connection has found a problem that a handshake
+//! would reveal: another server at the address, or a server that fails a check.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use parking_lot::Mutex;
 use crate::cause::CauseKind;
 
 /// Counts how often connections to one address have found another server, or a server that fails a
-/// check. A connection remembers the count from its own handshake, and is in doubt as soon as the
-/// count has grown.
+/// check. A connection remembers the count from its own handshake, and is *in doubt* as soon as the
+/// count has grown: it is not used again after a missed deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Doubts(Mutex<DoubtsState>);
 
@@ -24,8 +25,8 @@ struct DoubtsState {
 }
 
 impl Doubts {
-    /// Records the run id that a connection has seen, and returns the count. A missing run id
-    /// proves nothing, because a busy server answers `INFO` with an error.
+    /// Records the run id that a connection has seen, and returns the count. A missing run id does
+    /// not count as another server, because a busy server answers `INFO` with an error.
     pub(super) fn saw(&self, run_id: Option<Arc<str>>) -> u64 {
         let mut state = self.0.lock();
         if run_id.is_some() && state.run_id != run_id {
@@ -45,8 +46,9 @@ impl Doubts {
     }
 }
 
-/// Whether a handshake that fails in this way has found a server that must not vote. Other
-/// failures, such as `maxclients` or an outdated password, concern only new connections.
+/// True if a handshake that fails with this `kind` has found a server that must not vote on any
+/// connection. Other failures, such as `maxclients` or an outdated password, affect only new
+/// connections.
 pub(super) const fn rules_out_server(kind: CauseKind) -> bool {
     matches!(
         kind,

@@ -1,21 +1,22 @@
-//! Servers that may evict keys: whether a new connection accepts one, and the reads that notice an
-//! eviction.
+//! Servers that may evict keys: whether a new connection accepts such a server, and the reads that
+//! notice an eviction.
 //!
-//! In the default mode an eviction is a loss of data. The quarantine script stores the server's
-//! count of evicted keys, and each batch reads that count again after its votes. A read before the
-//! votes would miss an eviction in between (`model --mutant M59`). If the count differs, the votes
-//! do not count, and the next connection begins a quarantine. Processes that are configured to
-//! accept evictions ignore that quarantine.
+//! In the default mode an eviction is a loss of data, because the evicted key may be a lock. The
+//! quarantine script stores the server's count of evicted keys, and each batch reads that count
+//! again after its votes. A read before the votes would miss an eviction between the read and the
+//! votes (`model --mutant M59`). If the count has changed, the votes don't count, and the next
+//! connection begins a quarantine. Processes whose eviction check is `warn` or `ignore` are not
+//! stopped by that quarantine.
 //!
-//! The quarantine leaves a *notice* in the server record. From then on each lock has an
-//! [entry](super::lock_copies), so further evictions do not matter, and batches read the notice instead
-//! of the count. Under an `allkeys-*` policy, only this read notices that the server has evicted
-//! its record, and all entries with it. The model shows a lost notice through a process that
-//! replaces it (`model --mutant M84`).
+//! The quarantine leaves an *eviction notice* in the server record. From then on each lock has an
+//! [eviction-proof copy](super::lock_copies) in the server record, so further evictions do no harm,
+//! and batches read the notice instead of the count. An `allkeys-*` policy can evict the server
+//! record itself, with all copies, and only the read of the notice reveals that
+//! (`model --mutant M84`, where a process that replaces the notice stands in for such an eviction).
 //!
-//! A server without a memory limit can't evict, so it is not asked in each batch. An operator can
-//! set a limit at any time, so the limit and the count are read again if their last read is older
-//! than [`RECHECK_INTERVAL`].
+//! A server without a memory limit can't evict, so most of its batches skip the read of the count.
+//! But an operator can set a limit at any time, so a batch reads both the limit and the count if
+//! their last read is older than [`RECHECK_INTERVAL`] (50 ms).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +34,9 @@ use crate::quarantine::state::Incarnation;
 /// again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Decides about a server that may evict keys, and so has failed [`ServerCheck::Eviction`]. Returns
-/// `None` to accept it, because the default mode will detect its evictions. Otherwise returns the
-/// message for the operator.
+/// Decides whether to accept a server that has failed [`ServerCheck::Eviction`], because it may
+/// evict keys. Returns `None` to accept it, if the default mode will detect its evictions.
+/// Otherwise returns the message for the operator.
 pub(super) fn failed_check(
     failed_check: String,
     info: &ServerInfo,
@@ -60,11 +61,15 @@ pub(super) fn failed_check(
     ))
 }
 
-/// The reads about evictions that follow the votes of one batch, in this order.
+/// Which reads follow the votes of one batch to detect an eviction. They are sent in the order of
+/// the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EvictionReads {
+    /// True if the batch reads `maxmemory` from `INFO memory`.
     pub(crate) limit: bool,
+    /// True if the batch reads `evicted_keys` from `INFO stats`.
     pub(crate) count: bool,
+    /// True if the batch reads the eviction notice from the server record.
     pub(crate) notice: bool,
 }
 
@@ -81,9 +86,9 @@ impl EvictionReads {
         }
     }
 
-    /// Whether the batch was written before this connection knew of the eviction notice. Its votes
-    /// must not count then: their locks may have no entries, and an eviction would free them
-    /// unnoticed (`model --mutant M80`).
+    /// True if the batch was written before this connection knew of the eviction notice in
+    /// `incarnation`. Its votes must not count then: their locks may have no copies, so an eviction
+    /// would free them unnoticed (`model --mutant M80`).
     pub(crate) fn lack_notice_of(self, incarnation: &Incarnation) -> bool {
         !self.notice && incarnation.watched_notice().is_some()
     }
@@ -94,7 +99,7 @@ impl EvictionReads {
 pub(crate) struct EvictionWatch {
     /// When `INFO memory` was last sent to read `maxmemory`.
     limit_query_sent_at: Option<Instant>,
-    /// Whether `INFO memory` has shown a memory limit, although the server had no limit when it
+    /// True if `INFO memory` has shown a memory limit, although the server had no limit when it
     /// last reported its state.
     has_new_limit: bool,
     /// The offset of `evicted_keys` in the last reply to `INFO stats`.

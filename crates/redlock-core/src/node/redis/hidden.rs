@@ -1,8 +1,9 @@
 //! Servers that hide what the default mode needs, as the proxies of some managed services do.
 //!
-//! The default mode detects a loss of data by the replication id, which a script has to read. A
-//! server that hides the id, or keeps it through a loss, works only in the plain mode. It often
-//! fails other checks too, so the first error about it names all the settings that have to change.
+//! The default mode detects a loss of data by a change of the replication id, which a script has to
+//! read from `INFO`. A server that hides the id, or keeps it through a loss, works only in the
+//! plain mode. Such a server often fails other checks too, so the first error about it names all
+//! the settings that have to change.
 
 use super::cluster_mode::adapt_checks;
 use crate::cause::{Cause, CauseKind};
@@ -23,7 +24,7 @@ pub(super) struct Diagnosis<'a> {
     pub(super) server: &'a CheckedServer,
     pub(super) checks: Checks,
     pub(super) key_prefix: &'a [u8],
-    /// Whether the server has refused to select the configured database.
+    /// True if the server has rejected the configured database number.
     pub(super) lacks_database: bool,
 }
 
@@ -36,8 +37,9 @@ impl Diagnosis<'_> {
         info: &ServerInfo,
     ) -> Option<Cause> {
         let flaw = info.flaw_of_replication_id();
-        // A denied `INFO`, a replica and a Sentinel each have their own error, with a better fix
-        // than the plain mode. But no permission mends a flaw of the server itself.
+        // A denied `INFO`, a replica and a Sentinel each have their own error, which advises a
+        // better fix than the plain mode. But if the server is known to keep its replication id
+        // through a loss (`flaw`), the permission for `INFO` would not help, so go on.
         let lacks_permission = info.is_refused() && flaw.is_none();
         if lacks_permission || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
             return None;

@@ -1,27 +1,29 @@
 //! Locks on a server that [evicts](super::eviction) keys.
 //!
-//! An evicted lock could be granted twice. So on such a server each lock also has an *entry*: a
-//! copy in the server record, which has no TTL. `scripts/entries.lua` has the stored format, and
-//! `scripts/with_entries.lua` the operations. Consecutive acquisitions of a batch share one call of
-//! that script, and the releases of a batch share another call.
+//! If a server evicted the key of a lock, it could grant the lock a second time. So on such a
+//! server each lock also has an *eviction-proof copy* in the server record, a hash without a TTL.
+//! The Lua scripts and the stored fields call a copy an `entry`. `scripts/entries.lua` has the
+//! stored format, and `scripts/with_entries.lua` has the operations. Consecutive acquisitions of a
+//! batch share one call of that script, and the releases of a batch share another call.
 //!
-//! The [notice](crate::quarantine::state::Incarnation::notice), a field of the server record, tells
-//! all processes to write entries:
+//! The [eviction notice](crate::quarantine::state::Incarnation::notice), a field of the server
+//! record, tells all processes to write copies:
 //!
-//! 1. The first eviction sets the notice, and begins a quarantine that keeps the incarnation and
-//!    the fencing counters. Locks without an entry expire during it, or get an entry when their
-//!    holder reclaims them.
+//! 1. The first eviction sets the notice, and begins a quarantine. Unlike other quarantines, it
+//!    keeps the fencing counters and the id of the server's incarnation. During it, each lock
+//!    without a copy either expires, or gets a copy when its holder sets the key again (a
+//!    *reclaim*).
 //! 2. The notice stays after that quarantine, so further evictions need no new quarantine.
-//! 3. A quarantine for any other reason removes the notice. During that quarantine, reads and
-//!    releases still use the remaining entries.
+//! 3. A quarantine for any other reason removes the notice. During such a quarantine, reads and
+//!    releases still use the remaining copies.
 //! 4. A `durable` server keeps the notice through a restart, but repeats the quarantine of step 1.
-//!    At its end the notice is removed if the server has evicted nothing since the restart, and
-//!    can't evict.
+//!    When that quarantine ends, the notice is removed if the server can't evict any more, and has
+//!    evicted nothing since the restart.
 //!
-//! Entries don't expire by themselves. So each read of the server's state may run one step of the
-//! *sweep* (`scripts/sweep.lua`), which removes the expired entries of one page of fields. The
-//! `swept` field has the next page, so all processes share one sweep. `supervisor/poll.rs` reads more
-//! often while the steps free much memory.
+//! Copies don't expire by themselves. So each read of the server's state may run one step of the
+//! *sweep* (`scripts/sweep.lua`), which removes the expired copies from one page of 1,024 fields of
+//! the server record. The `swept` field stores the number of the next page, so all processes share
+//! one sweep. While the steps free much memory, `supervisor/poll.rs` reads the state more often.
 
 use std::time::Duration;
 
@@ -34,15 +36,18 @@ use crate::node::lane::call::Call;
 use crate::node::lane::link::{Dialect, ScriptBy};
 use crate::protocol::op::Op;
 
-/// Whether `call` is an acquisition, and so may share a script call with adjacent acquisitions.
+/// True if `call` is an acquisition or a restore, and so may share a script call with adjacent
+/// ones.
+///
 /// Other operations must not share that script call. Once a script has written anything, a server
-/// whose memory is full allows all further writes of the script, and so would grant new locks.
+/// whose memory is full allows all further writes of the script. So after a release in the same
+/// call, a full server would grant new locks.
 pub(super) fn is_acquisition(call: &Call) -> bool {
     matches!(call, Call::Single(one) if matches!(one.op(), Op::Acquire { .. } | Op::Restore { .. }))
 }
 
 /// Writes one call, or several acquisitions, as one call of `with_entries.lua`. A single call gets
-/// the same reply as on a server without entries. Several acquisitions get an array of replies.
+/// the same reply as on a server without copies. Several acquisitions get an array of replies.
 pub(super) fn encode_with_copies(
     requests: &mut Requests,
     calls: &[Call],
@@ -59,8 +64,8 @@ pub(super) fn encode_with_copies(
     let locks = commands.chain(pending.iter().map(|one| (Op::Release, &one.key, &one.token)));
     let count = locks.clone().count();
     let reads_all = matches!(calls, [Call::Releases(_)]) && reads_all_at_once(dialect, count);
-    // A hand-off sends the whole script. If it had to be resent after `NOSCRIPT`, later commands on
-    // the key could overtake it.
+    // A hand-off, which releases a key and acquires it for the next waiter, sends the whole script.
+    // If it had to be resent after `NOSCRIPT`, later commands on the key could overtake it.
     let by = if matches!(calls, [Call::HandOff(..)]) { ScriptBy::Source } else { by };
     let arguments = 1 + 3 * count + usize::from(reads_all);
     let mut script = invoke(requests, &WITH_ENTRIES, by, (1 + count, arguments));

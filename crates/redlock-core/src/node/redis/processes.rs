@@ -1,7 +1,8 @@
 //! Remembers which Redis processes have answered at one address, and when.
 //!
 //! If an address moves to a server that was already running, that server lacks the locks which its
-//! predecessor has granted. The [manager](super::manager) detects the move with these records.
+//! predecessor has granted. The [manager](super::manager) detects such a move by comparing the new
+//! server's uptime with these times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::quarantine::parameters::QuarantineParameters;
 #[derive(Debug, Default)]
 pub(crate) struct ServerProcesses(Mutex<Vec<Arc<ServerProcess>>>);
 
-/// One Redis process, from its start to its exit. It has its run id, and the send time of the last
-/// request that it answered.
+/// One Redis process, from its start to its exit. `id` is its run id, and `sent_at` is when this
+/// client sent the last request that the process has answered.
 #[derive(Debug)]
 pub(super) struct ServerProcess {
     pub(super) id: Arc<str>,
@@ -45,9 +46,9 @@ impl ServerProcesses {
         others.map(|process| process.sent_at.lock().until(now)).min()
     }
 
-    /// Forgets all server processes other than `id` to which no connection is left. Call it only
-    /// after the server process `id` has begun any quarantine that the locks of the forgotten
-    /// processes require.
+    /// Records that the server process `id` has taken over, and forgets each other process to which
+    /// no connection is left. The forgotten processes may have granted locks, so call this only
+    /// after `id` has begun its quarantine, if it needs one.
     pub(super) fn succeeded_by(&self, id: &str) {
         self.0.lock().retain(|process| *process.id == *id || Arc::strong_count(process) > 1);
     }
@@ -70,7 +71,7 @@ impl ServerProcess {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SentAt {
     pub(super) instant: Instant,
-    /// The wall clock in microseconds, in the default mode.
+    /// The wall clock in microseconds. It is 0 in the plain mode.
     unix_micros: u64,
 }
 

@@ -1,10 +1,11 @@
-//! Refuses a server if other processes use it with our key prefix, but have not stripped the quotes
+//! Rejects a server if other processes use it with our key prefix, but have not stripped the quotes
 //! around that prefix.
 //!
 //! Docker passes `REDLOCK_KEY_PREFIX="shop:"` on with its quotes. `Config::from_env` and the CLI
-//! strip them, but a service that passes the variable to `key_prefix` itself keeps them. The two
-//! would lock different keys. The check also guards the fencing counters that are stored under a
-//! quoted prefix, and costs nothing without quotes.
+//! strip them, but a service that passes the variable to `key_prefix` itself keeps them. One
+//! process would then lock `shop:order` and another `"shop:"order`, so they would not exclude each
+//! other. The check also keeps a process from silently leaving behind the fencing counters that are
+//! stored under the quoted prefix. It does not run if the prefix had no quotes.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 /// job.
 const UNUSED_AFTER: Duration = Duration::from_hours(25);
 
-/// How long the server is still refused after the server record of the quoted prefix has vanished,
+/// How long the server is still rejected after the server record of the quoted prefix has vanished,
 /// as in a restart. Processes that still use that prefix write their server record again within
 /// this time.
 const HEAD_START: Duration = Duration::from_secs(5);
@@ -37,9 +38,10 @@ pub(crate) struct QuotedPrefix {
     /// The keys that the script reads: the server record and the fencing counters of the quoted
     /// prefix, and the server record of our own prefix.
     keys: [Key; 3],
+    /// The error if only the quoted prefix is in use.
     refusal: String,
     /// The error if both prefixes are in use. Unlike `refusal`, it does not advise keeping the
-    /// quotes, which would not help.
+    /// quotes, because this process would then miss the locks under the unquoted prefix.
     refusal_of_both: String,
     seen: Mutex<Seen>,
 }

@@ -6,7 +6,8 @@ use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::ServerCheck;
 
-/// The sections of `INFO` that the checks and the pace of the probes need.
+/// The sections of `INFO` that a new connection reads. The checks need most of them. `clients` has
+/// the number of clients, from which the interval between two probes of the address follows.
 pub(crate) const SECTIONS: [&str; 6] =
     ["server", "replication", "memory", "persistence", "stats", "clients"];
 

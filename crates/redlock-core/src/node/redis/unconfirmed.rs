@@ -1,8 +1,11 @@
-//! Votes that lack a [proof](crate::client::primary::fixed_address) that no replica has taken over.
+//! Holds back votes until there is a recent [confirmation](crate::client::primary::fixed_address)
+//! that no replica has taken over from the server.
 //!
-//! They wait briefly for a probe, because the last one may only be old, as in a process that was
-//! suspended. Otherwise they fail. They are not refused, because the server has run their commands,
-//! so their keys have to be released.
+//! The votes wait briefly for the next *probe*, a new connection that checks where the address
+//! leads. The last confirmation may simply be old, as in a process that was suspended. If no
+//! confirmation arrives in time, the votes become `ServerAnswer::Failed`. They must not become
+//! `ServerAnswer::Refused`, which says that a command did not run: the server has run these
+//! commands, so their keys have to be released.
 
 use std::mem::take;
 use std::pin::Pin;
@@ -30,8 +33,9 @@ impl UnconfirmedVotes {
         Self { replies, timer: Box::pin(sleep_until(wait_until)) }
     }
 
-    /// Returns the replies to `call` once there is a proof, or with failed votes if none comes in
-    /// time. Fails if the address has moved.
+    /// Returns the replies to `call` unchanged once the primary is confirmed, or with failed votes
+    /// if no confirmation arrives in time. Fails if a probe shows that the address leads to another
+    /// primary.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -51,7 +55,9 @@ impl UnconfirmedVotes {
         Poll::Ready(Ok(take(&mut self.replies)))
     }
 
-    /// Replaces each vote by a failure, including those on renewals (`model --mutant M137`).
+    /// Replaces each vote by a failure. That includes the votes on renewals, because a previous
+    /// primary would extend a lock that the new primary may grant to someone else
+    /// (`model --mutant M137`).
     fn fail_votes(&mut self, call: &Call, cause: &Cause) {
         let calls = match call {
             Call::Votes(calls) => calls,

@@ -1,5 +1,5 @@
-//! Warnings about a server that votes. `redlock doctor` shows them, and each one about a setting
-//! is also logged once.
+//! Warnings about a server that may vote, but whose setup is risky. `redlock doctor` shows all of
+//! them. The library also logs each once, except for that of [`missing_replica`].
 
 use std::time::Duration;
 
@@ -13,12 +13,18 @@ use crate::config::{CheckPolicy, CheckedServer, Checks, Config, Safety, ServerCh
 const TIME_FOR_DNS: Duration = Duration::from_secs(10);
 
 /// After a failover, DNS has `max_ttl - ttl` plus this time to give all processes the new address.
-/// The constant is the extra quarantine of a promoted replica (3 s), minus the time that a process
-/// needs to act on a new address (2 s).
+/// For example, a `max_ttl` of 30 s and a TTL of 10 s leave it 21 s. The constant is the extra
+/// quarantine of a promoted replica (3 s), minus the time that a process needs to act on a new
+/// address (2 s).
 const SPARE_TIME: Duration = Duration::from_secs(1);
 
-/// Whether probes look for a failover behind the address of this server. Sentinels and clusters
-/// announce theirs, and the plain mode has no quarantine in which processes could leave.
+/// True if this process opens a new connection (a *probe*) at intervals, to see whether the
+/// server's address leads to another primary.
+///
+/// Sentinels and clusters need no probes, because they announce their failovers. The plain mode has
+/// none either, because without a quarantine the new primary grants locks before other processes
+/// can have left the previous one. Probes compare run ids, so they are also off unless the policy
+/// of the identity check is `Refuse`.
 pub(super) fn is_probed(server: &CheckedServer, config: &Config) -> bool {
     config.settings.safety == Safety::Guarded
         && config.check(ServerCheck::Identity) == CheckPolicy::Refuse
@@ -27,7 +33,8 @@ pub(super) fn is_probed(server: &CheckedServer, config: &Config) -> bool {
 }
 
 /// Returns a warning if the server has a replica, and its address may stay with the old primary
-/// after a failover. A pool that is probed counts as a host name.
+/// after a failover. A pool gets no warning if it is probed. Its address is unknown, and is assumed
+/// to follow the primary as a host name does.
 pub(super) fn cut_off_primary(
     server: &CheckedServer,
     is_probed: bool,
@@ -51,8 +58,9 @@ pub(super) fn cut_off_primary(
     })
 }
 
-/// Returns a warning if locks depend on new connections alone. `info` needs the section
-/// `commandstats`.
+/// Returns a warning if a replica of a probed server is missing or does not answer. Only probes can
+/// then confirm that no replica has taken over, so locks fail if new connections fail. `info` needs
+/// the section `commandstats`.
 pub(super) fn missing_replica(is_probed: bool, info: &ServerInfo) -> Option<&'static str> {
     (is_probed && misses_a_replica(info)).then_some(
         "A replica is missing or does not answer. Meanwhile a process refuses locks if its new \
@@ -60,8 +68,8 @@ pub(super) fn missing_replica(is_probed: bool, info: &ServerInfo) -> Option<&'st
     )
 }
 
-/// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the
-/// resolvers little time.
+/// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave DNS
+/// less than [`TIME_FOR_DNS`] (10 s) after a failover.
 pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
     let time = config.max_ttl().saturating_sub(config.ttl()).saturating_add(SPARE_TIME);
     let enough = config.ttl().saturating_add(TIME_FOR_DNS - SPARE_TIME);
@@ -74,7 +82,7 @@ pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
     })
 }
 
-/// Whether only a change in DNS would stop this process from using the old primary after a
+/// True if only a change in DNS would stop this process from using the old primary after a
 /// failover.
 pub(super) fn relies_on_dns(connection: &PrimaryConnection, info: &ServerInfo) -> bool {
     connection.address_of_name().is_some()

@@ -26,7 +26,7 @@ use crate::key::Key;
 use crate::node::{KeyWatch, Watch};
 use crate::tasks::{TaskRuntime, reporter};
 
-/// The pause before `CLIENT TRACKING` is tried again after the server has refused it.
+/// The pause before `CLIENT TRACKING` is tried again after the server has rejected it.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
 /// How long the connection is kept while no key is watched.
@@ -36,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// large value of another program.
 const NO_KEY: Frame<'_> = Frame::Integer(-2);
 
-/// The requests that watch each key.
+/// For each watched key, the handles that wake the lock requests that wait for it.
 type Watched = HashMap<Arc<[u8]>, Vec<Arc<Notify>>>;
 
 /// Watches the keys of one server.
@@ -53,7 +53,7 @@ pub(crate) struct Watcher {
     queue: watch::Sender<Option<Arc<ReadQueue>>>,
     closed: SetOnce<()>,
     has_task: AtomicBool,
-    /// Whether the server refused the last `CLIENT TRACKING`. Only the first refusal in a row is
+    /// True if the server rejected the last `CLIENT TRACKING`. Only the first rejection in a row is
     /// logged.
     is_refused: AtomicBool,
 }

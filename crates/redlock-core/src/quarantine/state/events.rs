@@ -38,8 +38,8 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
         Some(State::Refused(_)) | None => false,
     };
     match state {
-        // A server that has evicted its server record also looks new. This arm does not match such
-        // a server, because `log_memory` already warns of evictions.
+        // A server that has evicted its server record also reports `Reason::New`. This arm leaves
+        // it out with `evicts_record: false`, because `log_memory` already warns of evictions.
         State::Quarantined(Quarantine {
             time_left: left,
             reason: Reason::New,
@@ -97,7 +97,8 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
     }
 }
 
-/// Warns when a server begins to report locks that outlast the quarantine of some process.
+/// Warns if the locks of one process last longer than the quarantine of another, which means that
+/// their `max_ttl` differs. Logs nothing if the report `before` already showed that.
 pub(super) fn log_lengths(server: &str, before: Option<&State>, now: &State) {
     let was_known = matches!(before, Some(State::Voting(before)) if before.too_short().is_some());
     if let State::Voting(now) = now
@@ -114,8 +115,8 @@ pub(super) fn log_lengths(server: &str, before: Option<&State>, now: &State) {
     }
 }
 
-/// Warns when a server comes near its memory limit, unless the server evicts keys and its locks
-/// already have entries, which survive an eviction.
+/// Warns when a server comes near its memory limit. Logs nothing if the server evicts keys and
+/// already keeps an eviction-proof copy of each lock, because further evictions then do no harm.
 pub(super) fn log_memory(server: &str, has_warned: &AtomicBool, state: &State) {
     let State::Voting(Incarnation { memory: Some(memory), notice, .. }) = state else { return };
     let effect = match memory.policy {

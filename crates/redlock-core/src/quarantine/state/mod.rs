@@ -2,10 +2,13 @@
 //!
 //! The quarantine script returns a [`State`]: an [`Incarnation`] if the server votes, or a
 //! [`Quarantine`]. Each connection stores its latest [`Report`] in the [`States`] of the group,
-//! where the [opener](crate::supervisor::end_quarantine) finds it.
+//! where [the task that ends quarantines](crate::supervisor::end_quarantine) finds it.
 //!
-//! The *lifetime* of a lock is its TTL plus the margins for clock drift and failovers. The top of
-//! `quarantine.lua` has a worked example of the lifetimes that a server stores.
+//! An *incarnation* is a period in which a server has lost no data. It has a random id.
+//!
+//! The *lifetime* of a lock is its TTL plus the margins for clock drift and failovers. Each process
+//! *announces* the lifetime of its longest lock to the server, so that a later quarantine outlasts
+//! that lock. The top of `quarantine.lua` has a worked example.
 
 pub(crate) mod events;
 
@@ -29,7 +32,8 @@ use crate::protocol::answer::Vote;
 use crate::protocol::stage::Stage;
 use crate::protocol::votes::ServerAnswer;
 
-/// How often the state of a server in quarantine is read, if its [pace](super::pace) allows.
+/// The time between two reads of the state of a server in quarantine, unless the
+/// [rate limiter](super::pace) puts a read off.
 pub(crate) const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The advice if locks of one process outlast the quarantine of another.
@@ -48,13 +52,13 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Whether the server is in quarantine because it has evicted keys.
+    /// True if the server is in quarantine because it has evicted keys.
     pub(crate) fn has_evicted(&self) -> bool {
         matches!(self, Self::Quarantined(Quarantine { reason: Reason::Evicted, .. }))
     }
 
-    /// Whether operations on locks also have to use their entries: the copies in the server record
-    /// that survive an eviction.
+    /// True if each operation on a lock also has to read and write the lock's eviction-proof copy
+    /// in the server record.
     pub(crate) fn keeps_copies(&self) -> bool {
         match self {
             Self::Voting(incarnation) => incarnation.notice.is_some(),
@@ -67,15 +71,15 @@ impl State {
 /// A period in which a server has lost no data, and what the server reports during it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Incarnation {
-    /// A random id. It is part of the name of each fencing counter, so a vote with an outdated id
-    /// raises no counter.
+    /// The random id of this incarnation. It is part of the name of each fencing counter, so a vote
+    /// that is sent with the id of an earlier incarnation raises no counter.
     pub(crate) id: Arc<str>,
     /// The replication id of the server's dataset.
     pub(crate) replid: Arc<str>,
     /// The largest fencing counter on the server.
     pub(crate) highest_counter: u64,
-    /// The value with which a clock seeded the fencing counters, because a majority was new or had
-    /// lost them. Otherwise 0.
+    /// The start value of the fencing counters if it was taken from the servers' clocks, because a
+    /// majority was new or had lost its counters. Otherwise 0.
     pub(crate) floor: u64,
     /// The longest lock lifetime that any process has announced to the server. A server that loses
     /// locks must grant no new ones until the lost ones have expired. So if the server still has
@@ -86,39 +90,47 @@ pub(crate) struct Incarnation {
     /// For how long after this report the server remembers `longest_lifetime_ms`. Processes
     /// announce it again before then.
     pub(crate) lifetime_remembered_for: Duration,
-    /// If a majority of the servers has lost its data, the time that has passed since the resulting
-    /// quarantine began. Forgotten locks with a lifetime up to this value have expired, but longer
-    /// locks may still be held. `None` if no forgotten lock can still be held.
+    /// The time since the start of the last quarantine in which a majority of the servers had lost
+    /// its data. Forgotten locks with a lifetime up to this value have expired, but longer locks
+    /// may still be held. `None` if the server has recorded no such quarantine, so that no lifetime
+    /// is restricted.
     pub(crate) covered_lifetime_ms: Option<u64>,
-    /// The shortest quarantine of any process that has used the server lately, in milliseconds.
+    /// The shortest quarantine length of any process that has used the server within the last hour,
+    /// in milliseconds.
     pub(crate) shortest_quarantine_ms: Option<u64>,
+    /// Which configurations the server accepts during a resharding.
     pub(crate) stage: Stage,
     /// The server's count of evicted keys. Unless there is a `notice`, a change of this count means
-    /// that a lock may be lost. The field is `None` if this process accepts evictions, or if the
-    /// server does not count them.
+    /// that a lock may be lost. The field is `None` if this process ignores evictions (its eviction
+    /// check is `warn` or `ignore`), or if the server does not count them.
     pub(crate) evictions: Option<u64>,
-    /// How full the server is. The field is `None` if this process accepts evictions, or if the
-    /// server does not report its limit.
+    /// How full the server is. The field is `None` if this process ignores evictions, or if the
+    /// server does not report its `maxmemory`.
     pub(crate) memory: Option<MemoryUse>,
-    /// The `evicted` field of the server record, if it says that the server evicts keys and each
-    /// lock needs an entry.
+    /// The *eviction notice*: the `evicted` field of the server record, which tells all processes
+    /// to store an eviction-proof copy of each lock. The server sets it at its first eviction.
     pub(crate) notice: Option<Arc<str>>,
-    /// Whether this read of the state removed many expired entries. More are likely, so the next
-    /// read should follow soon.
+    /// True if this read of the state removed many expired copies of locks from the server record.
+    /// More are likely to be left, so the next read should follow soon.
     pub(crate) sweep_hurries: bool,
 }
 
 impl Incarnation {
-    /// The eviction notice that the server must still have after a batch, or else its votes don't
-    /// count. `None` if there is no notice, or if this process accepts evictions. A process that
-    /// accepts evictions writes entries too, but does not check the notice after its batches.
+    /// Returns the eviction notice that the server must still have after a batch, or else the
+    /// batch's votes don't count.
+    ///
+    /// Returns `None` if there is no notice, or if this process ignores evictions. Such a process
+    /// writes copies of its locks too, but does not check the notice after its batches.
     pub(crate) fn watched_notice(&self) -> Option<&str> {
         self.evictions.and(self.notice.as_deref())
     }
 
-    /// Whether a lock of `lifetime_ms` needs no new announcement: the server knows of a lifetime at
+    /// True if a lock of `lifetime_ms` needs no new announcement: the server knows of a lifetime at
     /// least as long, and remembers it until that lock has expired. `since` is the age of this
     /// report.
+    ///
+    /// For example, a report says that the server remembers a lifetime of 10 s for another 15 s. A
+    /// lock of 10 s then needs no announcement while the report is at most 5 s old.
     pub(crate) fn expects(&self, lifetime_ms: u64, since: Duration) -> bool {
         lifetime_ms <= self.longest_lifetime_ms
             && since.saturating_add(Duration::from_millis(lifetime_ms))
@@ -131,8 +143,9 @@ impl Incarnation {
         self.shortest_quarantine_ms.filter(|shortest| *shortest < self.longest_lifetime_ms)
     }
 
-    /// Non-zero if the fencing counters were seeded from a clock. The value hashes `id`, so that
-    /// `ClockBasis` recognizes the first token of this incarnation.
+    /// Returns a non-zero hash of `id` if the fencing counters got their start value from the
+    /// servers' clocks, and otherwise 0. `ClockBasis` uses the hash to recognize the first fencing
+    /// token of this incarnation.
     pub(crate) fn by_clock(&self) -> u64 {
         match self.floor {
             0 => 0,
@@ -156,9 +169,11 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// When to read the state again, or `None` if the server votes. Reads are more frequent if
-    /// `commands_wait` for the server, and most frequent if in addition the server's quarantine is
-    /// probably about to end (`changes_soon`).
+    /// Returns when to read the state again, or `None` if the server votes.
+    ///
+    /// The usual interval is [`QUARANTINE_POLL_INTERVAL`] (100 ms). It is 10 ms if commands wait
+    /// for the server and its quarantine is probably about to end (`changes_soon`). It is 1 s if
+    /// the server rejects this process and no commands wait.
     pub(crate) fn next_state_read(
         &self,
         commands_wait: bool,
@@ -176,12 +191,13 @@ impl Report {
     }
 
     /// A report that the server does not vote because its clock differs too much from ours.
-    /// `answer` has the difference.
+    /// `answer` says by how much.
     pub(crate) fn skewed(answer: ServerAnswer) -> Self {
         Self { observed: Observed::now(), server_time: 0, state: State::Refused(answer.into()) }
     }
 
-    /// [`Incarnation::covered_lifetime_ms`] as of now: it grows by the time since this report.
+    /// Returns [`Incarnation::covered_lifetime_ms`] plus the time that has passed since this
+    /// report.
     pub(crate) fn covered_lifetime_ms(&self) -> Option<u64> {
         let State::Voting(incarnation) = &self.state else { return None };
         Some(
@@ -189,8 +205,8 @@ impl Report {
         )
     }
 
-    /// Returns the answer with which acquisitions and extensions are refused locally, without being
-    /// sent to the server. Returns `None` if the server votes.
+    /// Returns the answer with which acquisitions and extensions are rejected locally, without
+    /// being sent to the server. Returns `None` if the server votes.
     pub(crate) fn refusal(&self) -> Option<Vote> {
         match &self.state {
             State::Voting(_) => None,
@@ -215,7 +231,7 @@ pub(crate) struct States {
     changed: Notify,
     proposals: Proposals,
     config_acceptances: ConfigAcceptances,
-    /// For each server, whether a warning has been logged that its memory is nearly full.
+    /// For each server, true if a warning has been logged that its memory is nearly full.
     nearly_full: Box<[AtomicBool]>,
     /// A copy of [`State::keeps_copies`] for each server, so that calls can read it without
     /// locking `reports`.
@@ -250,7 +266,8 @@ impl States {
         self.reports.lock().get(server)?.clone()
     }
 
-    /// The shortest quarantine of any process that is known to use the servers.
+    /// Returns the shortest quarantine length of this process, and of any other process that the
+    /// servers have reported.
     pub(crate) fn shortest_quarantine(&self) -> Duration {
         let reports = self.reports.lock();
         let lengths = reports.iter().flatten().filter_map(|report| match &report.state {
@@ -260,8 +277,8 @@ impl States {
         lengths.map(Duration::from_millis).fold(self.quarantine, Duration::min)
     }
 
-    /// Updates the estimate of the server's clock from a report. Proposed fencing tokens follow
-    /// these estimates.
+    /// Updates the estimate of the server's clock from a report. This process proposes its fencing
+    /// tokens from these estimates.
     fn follow_clock(&self, server: usize, report: &Report) {
         if report.server_time == 0 {
             return;
@@ -291,7 +308,8 @@ pub(crate) struct ReportSink {
 }
 
 impl ReportSink {
-    /// Whether the last report on any connection to the server says that locks have entries.
+    /// True if the newest report of the server, from any connection, says that locks have
+    /// eviction-proof copies.
     pub(crate) fn keeps_copies(&self) -> bool {
         self.states.keep_copies.get(self.server).is_some_and(|keeps| keeps.load(Ordering::Relaxed))
     }

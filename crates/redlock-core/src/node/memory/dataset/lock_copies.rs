@@ -1,4 +1,5 @@
-//! The Rust copy of `with_entries.lua`: the operations on locks of a server that has evicted keys.
+//! `with_entries.lua` rewritten in Rust: the operations on locks of a server that has evicted keys.
+//! Each lock there has both its key and an eviction-proof copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::protocol::votes::ServerAnswer;
 use crate::token::label_of;
 
 impl Dataset {
-    /// Runs an operation on a key and its entry. `now` is the server's clock in milliseconds.
+    /// Runs an operation on a lock's key and on its copy. `now` is the server's clock in
+    /// milliseconds.
     pub(crate) fn run_with_copies(&mut self, request: &Request, now: u64) -> ServerAnswer {
         let Request { op, key, token } = request;
         let copy = self.lock_copies.get(key, now).cloned();
@@ -41,7 +43,7 @@ impl Dataset {
         }
     }
 
-    /// Compares the request's token with the lock's key and with its entry. The answer is `Granted`
+    /// Compares the request's token with the lock's key and with its copy. The answer is `Granted`
     /// if one of them has that token, and neither has another token.
     fn compare(&self, Request { key, token, .. }: &Request, now: u64) -> ServerAnswer {
         let mut answer = ServerAnswer::NotHeld;
@@ -60,7 +62,7 @@ impl Dataset {
         answer
     }
 
-    /// Sets the key and its entry to expire after `ttl`, or later if either has more time left.
+    /// Sets the key and its copy to expire after `ttl`, or later if either has more time left.
     pub(super) fn extend_with_copy(
         &mut self,
         request: &Request,

@@ -1,5 +1,5 @@
-//! The data of a server in memory, and the operations on it. A differential test compares them with
-//! those of a real server.
+//! The data of a server in memory, and the operations on it. A differential test runs the same
+//! operations on a real server, and compares the results.
 
 mod lock_copies;
 #[cfg(any(test, feature = "test-util"))]
@@ -35,7 +35,7 @@ pub(crate) struct Dataset {
     record: Option<Record>,
     counters: Counters,
     held: Expiring<Key, Token>,
-    /// The entries: the copies of the locks that the server record holds. They are never evicted.
+    /// The eviction-proof copies of the locks, which a real server keeps in its server record.
     lock_copies: Expiring<Key, Token>,
 }
 
@@ -44,8 +44,9 @@ pub(crate) struct Dataset {
 pub(crate) struct Counters {
     /// The id of the incarnation. It is `None` if the counters were deleted.
     pub(crate) id: Option<Arc<str>>,
-    /// The value of the counters that were not raised.
+    /// The value of each counter that is not in `raised`.
     pub(crate) value: u64,
+    /// The counters that have been raised, by the number of their bucket.
     raised: HashMap<u64, u64>,
 }
 
@@ -82,9 +83,9 @@ impl Dataset {
         Incarnation { id, replid: self.replid().into(), ..Incarnation::default() }
     }
 
-    /// Runs the votes of a batch, and returns them with the witness, which says whether the server
-    /// has lost data since the client learned of `incarnation`. The witness notices deleted
-    /// counters only if `reads_counter` is set.
+    /// Runs the votes of a batch, and returns them with the result of the data-loss check, which
+    /// says whether the server has lost data since the client learned of `incarnation`. The check
+    /// notices deleted counters only if `reads_counter` is true. `micros` is the server's clock.
     pub(crate) fn vote(
         &mut self,
         incarnation: &Incarnation,
@@ -145,8 +146,8 @@ impl Dataset {
         }
     }
 
-    /// Runs a request with the `run` function. For a read, the vote also says whether the holder's
-    /// token is that of a writer.
+    /// Runs a request with the `run` function. For an `Op::Inspect`, the vote also says whether the
+    /// holder is the writer of a read-write lock.
     pub(crate) fn vote_by(
         &mut self,
         run: fn(&mut Self, &Request, u64) -> ServerAnswer,
@@ -411,8 +412,8 @@ mod tests {
         assert_eq!([server.raised(90), server.raised(91)], [Some(0), Some(1)]);
     }
 
-    /// If a majority restarts, the new counters are seeded from clocks, which may be behind the old
-    /// counters.
+    /// If a majority restarts, the new counters get their start value from the servers' clocks, and
+    /// that value may be smaller than the old counters.
     #[test]
     fn counters_that_a_restarted_server_still_knows_do_not_go_back() {
         let mut server = Server::new();

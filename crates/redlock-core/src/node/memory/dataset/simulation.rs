@@ -1,5 +1,5 @@
-//! What only a simulated server does with its data: it keeps a server record, suffers faults, and
-//! lets tests look inside.
+//! The parts of [`Dataset`] that only simulated servers need: the server record, injected faults,
+//! and access to the data for tests.
 
 #[cfg(feature = "__verify")]
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl Dataset {
         self.call(Caller::without_failovers(parameters, op), micros, OtherHolder::default())
     }
 
-    /// Runs the Rust copy of `quarantine.lua` on this data.
+    /// Runs the Rust version of `quarantine.lua` on this data.
     pub(crate) fn call(
         &mut self,
         caller: Caller<'_>,
@@ -110,15 +110,15 @@ impl Dataset {
         self.record.as_ref()?.notice(self.run).map(|id| &**id)
     }
 
-    /// Whether a client that reads the server's state now would store a copy of each lock in
+    /// True if a client that reads the server's state now would store a copy of each lock in
     /// `lock_copies`.
     pub(crate) fn keeps_copies(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.keeps_copies(self.run))
     }
 
-    /// Whether the server may have evicted an unprotected lock since the client learned of
-    /// `incarnation`. If the client watches an eviction notice, this is the case when the notice
-    /// has changed. Otherwise it is the case when the number of evictions has changed.
+    /// True if the server may have evicted a lock that has no copy, since the client learned of
+    /// `incarnation`. If `incarnation` has an eviction notice to check, that is the case when the
+    /// notice has changed. Otherwise it is the case when the count of evicted keys has changed.
     pub(super) fn has_evicted_in(&self, incarnation: &Incarnation) -> bool {
         match incarnation.watched_notice() {
             Some(notice) => self.notice() != Some(notice),
@@ -144,7 +144,8 @@ impl Dataset {
         &mut self.process
     }
 
-    /// Changes the replication id, as the first replica or a backup does.
+    /// Changes the replication id without a loss of data, as a real server does when its first
+    /// replica or a backup tool connects.
     pub(crate) fn back_up(&mut self) {
         self.replid += 1;
         self.spoil_history();
@@ -156,7 +157,7 @@ impl Dataset {
         self.process.started = None;
     }
 
-    /// Whether the server votes: it has the server record and the counters of an incarnation.
+    /// True if the server votes: it has the server record and the counters of an incarnation.
     pub(crate) fn votes(&self) -> bool {
         let replid = self.replid();
         self.counters.id.is_some() && self.record.as_ref().is_some_and(|own| own.votes(&replid))

@@ -29,21 +29,25 @@ pub struct ServerFacts {
     pub details: Vec<(&'static str, String)>,
     /// Further facts that are long, rarely useful, or part of [`memory`](Self::memory).
     pub further_details: Vec<(&'static str, String)>,
-    /// Pairs of a name and a warning in whole sentences. Empty if all is well.
+    /// Pairs of a short name and the text of a warning, which consists of whole sentences. Empty if
+    /// all is well.
     pub warnings: Vec<(&'static str, String)>,
-    /// The memory of the server. `None` if the server does not report its memory or its limit.
+    /// The memory of the server. `None` if the server does not report its used memory or its
+    /// `maxmemory`.
     pub memory: Option<MemoryFacts>,
-    /// The epoch in the server record. `None` if the server has no such record.
+    /// The `epoch` setting of the configuration that the server accepts. `None` if the server has
+    /// no server record, the hash `{redlock}:node`.
     pub epoch: Option<u32>,
-    /// The epoch of an unfinished resharding.
+    /// The epoch of a resharding that is in progress, or `None` if there is none.
     pub resharding: Option<u32>,
-    /// Whether the server record shows a quarantine.
+    /// True if the server record shows a quarantine, in which the server grants no locks.
     pub is_quarantined: bool,
-    /// Whether the reason for that quarantine is an eviction.
+    /// True if the server is in quarantine because it has evicted keys.
     pub has_evicted: bool,
-    /// The longest lifetime of a lock that a process has announced in the server record.
+    /// The longest lock lifetime that any process has stored in the server record. The lifetime of
+    /// a lock is its TTL plus the margins for clock drift and failovers.
     pub longest_lock: Duration,
-    /// Whether the server has idempotency records under the key prefix.
+    /// True if the server has idempotency records under the key prefix.
     pub has_records: bool,
 }
 
@@ -51,26 +55,29 @@ pub struct ServerFacts {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct MemoryFacts {
-    /// The bytes that count towards the limit.
+    /// The used memory that counts towards `maxmemory`, in bytes.
     pub used: u64,
-    /// `maxmemory`, if it is set.
+    /// The server's `maxmemory` in bytes, or `None` if it has no memory limit.
     pub limit: Option<u64>,
-    /// The used share of the limit.
+    /// `used` as a percentage of `limit`, or `None` if the server has no memory limit.
     pub percent: Option<u64>,
-    /// Whether the server is so full that the library logs a warning.
+    /// True if the server uses at least 80% of its `maxmemory`, from which the library logs a
+    /// warning.
     pub is_nearly_full: bool,
-    /// Whether the server evicts keys at the limit.
+    /// True if the server's `maxmemory-policy` evicts keys when the memory is full.
     pub evicts: bool,
-    /// Whether its policy also evicts keys without a time to live, such as the server record.
+    /// True if the `maxmemory-policy` also evicts keys without a TTL, such as the server record.
     pub evicts_all_keys: bool,
-    /// Whether each lock has an entry that outlasts the eviction of its key.
+    /// True if the server keeps a copy of each lock in the server record, which outlasts the
+    /// eviction of the lock's key.
     pub keeps_copies: bool,
     /// The number of keys that the server has evicted.
     pub evicted_keys: Option<u64>,
 }
 
 impl ServerFacts {
-    /// Returns all details and warnings, each after its name.
+    /// Returns `details`, `further_details` and `warnings` as one list of pairs of a name and a
+    /// text.
     #[must_use]
     pub fn named(&self) -> Vec<(&'static str, String)> {
         [&*self.details, &self.further_details, &self.warnings].concat()
@@ -105,7 +112,8 @@ impl KeyReader {
         self.server.address()
     }
 
-    /// Returns the time in which the server answered the login. `None` if the connection is closed.
+    /// Returns the round-trip time to the server, as measured when the connection authenticated.
+    /// Returns `None` if the connection is closed.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         self.connection.as_ref().map(PrimaryConnection::round_trip)
@@ -155,8 +163,8 @@ impl KeyReader {
         .await
     }
 
-    /// Returns the [named](ServerFacts::named) facts of [`describe`](Self::describe), for earlier
-    /// versions of `redlock-cli`.
+    /// Returns the facts of [`describe`](Self::describe) as one list of names and texts, as
+    /// [`ServerFacts::named`] does.
     ///
     /// # Errors
     ///

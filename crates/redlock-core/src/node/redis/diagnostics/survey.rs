@@ -18,15 +18,16 @@ use crate::report::ServerReport;
 /// The longest time for all probes of one address.
 const PROBE_TIME: Duration = Duration::from_secs(2);
 
-/// The most shards of a cluster that are searched.
+/// The largest number of shards of a cluster that `prefixes` searches.
 const MAX_SHARDS: usize = 16;
 
-/// How often an address is probed. Each probe opens two connections. If a load balancer picks one
-/// of two servers at random, the chance that all connections reach the same server is 1 in 2^19.
+/// How often `has_several_servers` probes an address. Each time it opens two connections. If a load
+/// balancer picks one of two servers at random, the chance that all 20 connections reach the same
+/// server is 1 in 2^19.
 const PROBES: usize = 10;
 
 impl KeyReader {
-    /// Returns whether a process in the default mode has used the key prefix on this server.
+    /// Returns true if a process in the default mode has used the key prefix on this server.
     ///
     /// # Errors
     ///
@@ -48,8 +49,9 @@ impl KeyReader {
     }
 
     /// Returns the key prefixes that processes in the default mode have used on this server, or on
-    /// any shard of its cluster. The search ends after `limit` and needs the permission for `SCAN`,
-    /// so it may miss some.
+    /// any shard of its cluster. The result may be incomplete: the search stops after the time
+    /// `limit`, covers at most 16 shards besides that of this server, and finds nothing if the
+    /// Redis user may not run `SCAN`.
     ///
     /// # Cancel safety
     ///
@@ -70,7 +72,8 @@ impl KeyReader {
         found
     }
 
-    /// Returns whether new connections to the address of this server reach different servers.
+    /// Returns true if new connections to the address of this server reach different servers, as
+    /// they do behind a load balancer.
     ///
     /// # Cancel safety
     ///
@@ -98,11 +101,11 @@ impl KeyReader {
         probes.run_ids().len() > 1
     }
 
-    /// Sends a write that changes nothing.
+    /// Tests whether the server accepts writes, by sending a write that changes nothing.
     ///
     /// # Errors
     ///
-    /// Fails if the server refuses writes, for example because its memory is full, or if the
+    /// Fails if the server rejects writes, for example because its memory is full, or if the
     /// connection fails.
     ///
     /// # Cancel safety

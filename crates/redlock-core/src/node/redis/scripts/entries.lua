@@ -1,9 +1,12 @@
--- Entries: copies of the locks in the server record, KEYS[1], which has no TTL. These functions are put in front of
--- `with_entries.lua` and `quarantine.lua`. `diagnostics/key_reader/entries.rs` reads the same stored format.
+-- Eviction-proof copies of locks, which the scripts call `entries`. They are stored in the server
+-- record, KEYS[1], which has no TTL. These functions are put in front of `with_entries.lua` and
+-- `quarantine.lua`. `diagnostics/key_reader/lock_copies.rs` reads the same stored format.
 --
--- The field `entries:<4 hexadecimal digits of the SHA-1 of the key>` has a line `<end in ms since 1970> <token> <key>`
--- for each of its locks. A write drops the lines of its field that have ended, and `sweep.lua` drops the others.
--- With 3 digits, 100,000 held locks make each call about ten times as expensive.
+-- The copy of a lock is the line `<expiry in ms since 1970> <token> <key>` in the field
+-- `entries:<first 4 hexadecimal digits of the SHA-1 of the key>`. Several locks can share a field.
+-- A write drops the expired lines of its own field, and `sweep.lua` drops those of all other
+-- fields. With only 3 digits the fields would be longer: at 100,000 held locks, each call would
+-- cost about ten times as much.
 local sha1hex, find, sub = redis.sha1hex, string.find, string.sub
 
 local function field_of(key)
@@ -16,7 +19,8 @@ local function name_of(key)
   return (string.gsub(key, '[\n%%]', {['\n'] = '%0A', ['%'] = '%25'}))
 end
 
--- Returns the token of the entry with this name or nil, its remaining time in ms, and the live lines of other locks.
+-- Looks for the copy of the lock `name` in `lines`, the value of one field. Returns its token or
+-- nil, its remaining time in ms, and the unexpired lines of other locks.
 local function find_entry(lines, name, now)
   local token, left, other_lines, at = nil, 0, '', 1
   while at <= #lines do
@@ -41,7 +45,8 @@ local function with_line(other_lines, ends, token, name)
   return other_lines .. formatted_ends[ends] .. token .. ' ' .. name .. '\n'
 end
 
--- Returns the entry of a single key. It has no `token` if the key has no entry.
+-- Returns a table with the copy of one lock, to pass to `write_entry`. Its `token` is nil if the
+-- lock has no copy.
 local function read_entry(key, now)
   local entry = {field = field_of(key), name = name_of(key)}
   entry.token, entry.left, entry.other_lines = find_entry(redis.call('HMGET', KEYS[1], entry.field)[1] or '', entry.name, now)

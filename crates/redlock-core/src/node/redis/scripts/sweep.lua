@@ -1,14 +1,15 @@
--- Removes expired entries (copies of locks) from the server record, KEYS[1]. `entries.lua` has their format. These
--- functions are put in front of `quarantine.lua`, whose `sweep` decides when a page of fields is due.
+-- Removes expired copies of locks from the server record, KEYS[1], one page of 1,024 fields at a
+-- time. `entries.lua` has their format. These functions are put in front of `quarantine.lua`, whose
+-- `sweep` decides when the next page is due.
 --
 -- The fields are read by their names, because the ACL user for locks has no permission for HSCAN.
 local PAGES, FIELDS_OF_PAGE = 64, 1024
 
--- About the bytes that an empty field takes.
+-- The approximate memory of an empty field, in bytes.
 local FIELD_BYTES = 64
 
--- Deletes the fields if the user may run HDEL. Redis 7 is asked for that permission first, to keep denials out of its
--- `ACL LOG`.
+-- Deletes the fields if the user may run HDEL, and returns how many it has deleted. On Redis 7 and
+-- later, it asks for that permission first, to keep denials out of the server's `ACL LOG`.
 local function delete_fields(fields)
   local is_known, is_allowed = pcall(function() return redis.acl_check_cmd('HDEL', KEYS[1], fields[1]) end)
   if is_known and not is_allowed then return 0 end
@@ -16,7 +17,8 @@ local function delete_fields(fields)
   return type(deleted) == 'number' and deleted or 0
 end
 
--- Returns the bytes that it has freed, and whether the page still has an entry.
+-- Removes the copies that have expired before `now` from one page. Returns the number of bytes that
+-- this has freed, and whether the page still has a copy.
 local function sweep_page(page, now)
   local fields, changes, empty, freed, has_entry = {}, {}, {}, 0, false
   for i = 1, FIELDS_OF_PAGE do

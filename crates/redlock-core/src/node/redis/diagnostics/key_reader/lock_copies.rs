@@ -1,4 +1,5 @@
-//! Reads the entries of locks from the server record. `scripts/entries.lua` defines their format.
+//! Reads the eviction-proof copies of locks from the server record. `scripts/entries.lua` defines
+//! their format.
 
 use std::str;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::key::Key;
 use crate::node::redis::votes::decode_time;
 use crate::token::Token;
 
-/// The entry of a lock: its copy in the server record, which outlasts the eviction of its key.
+/// The copy of a lock in the server record, which outlasts the eviction of the lock's key.
 #[derive(Debug)]
 pub(super) struct LockCopy {
     pub(super) key: Vec<u8>,
@@ -22,9 +23,11 @@ pub(super) struct LockCopy {
     pub(super) left: Duration,
 }
 
-/// Whether the entries in the server record count as held locks. They count while the server record
-/// has an eviction notice. A quarantine may have removed that notice, so they also count during a
-/// quarantine, until the sweep has removed all of them.
+/// Returns true if the copies in the server record stand for held locks.
+///
+/// They do while the server record has an eviction notice, which tells all processes to write
+/// copies. A quarantine may have removed that notice while locks were held. So the copies also
+/// count during a quarantine, until the quarantine script's `sweep` has removed all of them.
 pub(super) async fn copies_count(
     connection: &mut PrimaryConnection,
     record: &Key,
@@ -50,13 +53,13 @@ pub(super) async fn copies_count(
     Ok(has_notice || (is_quarantined && !is_swept))
 }
 
-/// Returns the number of the field in the server record that stores the entry of `key`.
+/// Returns the number of the field in the server record that stores the copy of the lock `key`.
 pub(super) fn field_of(key: &[u8]) -> u16 {
     let hash = Sha1::digest(key);
     u16::from_be_bytes([hash[0], hash[1]])
 }
 
-/// Returns the unexpired entries in these fields of the server record.
+/// Returns the unexpired copies in these fields of the server record.
 pub(super) async fn read(
     connection: &mut PrimaryConnection,
     record: &Key,

@@ -31,9 +31,9 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 /// The offset of the last byte that `GETRANGE` reads of a value. Longer values can't be tokens.
 const END_OF_TOKEN: u64 = 128;
 
-/// The bit that marks a cursor of `scan` as a page number. On a server with entries, `scan` first
-/// reads the entries page by page from the server record, and then continues with the cursors of
-/// `SCAN`.
+/// The bit that marks a cursor of `scan` as a page number. On a server with eviction-proof copies
+/// of locks, `scan` first reads the copies page by page from the server record, and then continues
+/// with the cursors of `SCAN`.
 const PAGE_CURSOR: u64 = 1 << 63;
 const FIELDS_OF_PAGE: u16 = 1_024;
 const PAGES: u16 = 64;
@@ -42,10 +42,11 @@ const PAGES: u16 = 64;
 /// This type is hidden from the documentation and may change in any release, which is why
 /// `redlock-cli` requires an exact version of this crate.
 ///
-/// It uses the login and the certificates of the configuration. Unlike the connections of a
+/// It uses the credentials and the certificates of the configuration. Unlike the connections of a
 /// [`Redlock`](crate::Redlock), it does not check the server and writes no server record to it.
 ///
-/// On a server that has evicted keys, a lock counts if its key or its entry exists.
+/// A server that has evicted keys also keeps an eviction-proof copy of each lock. On such a server,
+/// a lock counts as held if its key or its copy exists.
 ///
 /// A call that fails closes the connection.
 #[derive(Debug)]
@@ -55,14 +56,15 @@ pub struct KeyReader {
     /// the late replies to that call would be mistaken for the replies to the next call.
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
-    /// The key of the server record, if it has entries (copies of locks whose keys may be evicted).
+    /// The key of the server record, if that record has eviction-proof copies of locks. Otherwise
+    /// `None`.
     record_with_copies: Option<Key>,
 }
 
 impl KeyReader {
-    /// Connects to all servers. Returns the results of each group, in the order of the
-    /// configuration. During a resharding, groups that only the previous configuration has are the
-    /// last ones.
+    /// Connects to all servers of the configuration. Returns a list for each group of servers, with
+    /// a reader or an error for each server, in the order of the configuration. During a
+    /// resharding, the groups that only the previous configuration has come last.
     ///
     /// # Cancel safety
     ///
@@ -73,9 +75,10 @@ impl KeyReader {
         join_all(groups.map(|group| join_all(group.servers().iter().map(open)))).await
     }
 
-    /// Returns some keys of type string whose names match `pattern`, and the cursor for the next
-    /// call. That cursor is 0 when the scan is complete. Names and the pattern include the
-    /// configured prefix.
+    /// Returns the next page of keys of type string whose names match the glob `pattern`, and the
+    /// cursor for the next call. Begin with the cursor 0. The scan is complete when the returned
+    /// cursor is 0 again. Both the pattern and the returned names include the configured key
+    /// prefix.
     ///
     /// # Errors
     ///
@@ -134,8 +137,8 @@ impl KeyReader {
         self.call(scan).await
     }
 
-    /// Returns for each of `names` whether it is held. The answer has a label if the key was set by
-    /// this library.
+    /// Returns for each of `names` whether that key is held, and for how much longer. If this
+    /// library has set the key, the answer also has the label of the holder.
     ///
     /// # Errors
     ///
@@ -179,8 +182,9 @@ impl KeyReader {
         self.call(holders).await
     }
 
-    /// Returns the token under a name, if there is one. This needs only the permission for `GET`,
-    /// which every user of locks has.
+    /// Returns the token of the holder of the key `name`, or `None` if the key is free or its value
+    /// is no token. It reads the key with `GET`, which every Redis user that can take locks may
+    /// run.
     ///
     /// # Errors
     ///
@@ -221,8 +225,8 @@ impl KeyReader {
         Ok((PAGE_CURSOR + u64::from(page) + 1, names.collect()))
     }
 
-    /// Returns the entries of the locks with these names. Keys share the fields of the server
-    /// record, so the result may have entries of other locks too.
+    /// Returns the eviction-proof copies of the locks with these names. Several locks can share a
+    /// field of the server record, so the result may have copies of other locks too.
     async fn copies_of(
         &mut self,
         names: &[Vec<u8>],

@@ -1,7 +1,7 @@
 //! Matches glob patterns as `SCAN` does. `SCAN` itself can't find a lock whose key was evicted, and
-//! which only has an entry.
+//! of which only the eviction-proof copy is left.
 
-/// Whether a name matches a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
+/// True if a name matches a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
 pub(super) fn matches(mut pattern: &[u8], mut name: &[u8]) -> bool {
     // For backtracking: the pattern after the last `*`, and the part of the name that this `*` has
     // not consumed.
