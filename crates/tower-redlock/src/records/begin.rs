@@ -1,5 +1,8 @@
-//! The two lookups before any work runs. [`peek`] needs no lock, so that a replay takes one round
-//! trip. [`begin`] runs under the lock, and stores the attempt if the work may run.
+//! The two lookups in the store that come before any work runs.
+//!
+//! [`peek`] runs before the lock is taken, so that a replay needs only one round trip. [`begin`]
+//! looks again under the lock, and stores the in-progress record (an [`Attempt`]) if the work may
+//! run.
 
 use super::id::RecordId;
 use super::running::{Read, Reruns, RunningRecord};
@@ -10,9 +13,12 @@ use super::writer::Writer;
 use crate::BoxError;
 use crate::store_call::in_time;
 
-/// Looks an entry up before its lock is taken. If the store is busy, this waits in the store's
-/// `Admission` queue, which counts `kept_bytes` as the memory of the caller. The later calls of the
-/// store do not wait in that queue.
+/// Looks up an entry before its lock is taken.
+///
+/// If the store is busy, this first waits in the store's `Admission` queue. `kept_bytes` is the
+/// memory that the caller occupies while it waits, such as a request body, and counts toward the
+/// queue's memory limit. Only this first lookup is queued: the caller's later calls go straight to
+/// the store.
 pub(crate) async fn peek(
     store: &dyn Store,
     id: &RecordId,
@@ -31,35 +37,41 @@ pub(crate) async fn peek(
 
 /// What the caller of [`begin`] knows about the entry.
 pub(crate) enum Known {
-    /// The lookup before the lock found no entry. A duplicate may have run since then, but that is
-    /// rare, so `begin` tries to read and to write in one round trip.
+    /// [`peek`] found no entry. A duplicate request may have written one since then, but that is
+    /// rare, so `begin` tries to read the entry and to store the [`Attempt`] in one round trip.
     ProbablyMissing,
-    /// `begin` has to read the entry first.
+    /// The caller knows nothing, so `begin` has to read the entry before it writes.
     Nothing,
-    /// The caller has read the entry under the lock.
+    /// The caller has already read the entry while it held the lock, with this result.
     Found(Option<Entry>),
 }
 
 /// The result of [`begin`].
 pub(crate) enum Start<R> {
-    /// The attempt is stored, and the work may run.
+    /// The work may run. Its [`Attempt`] is stored, unless the policy is [`Reruns::Untracked`].
     Run,
     /// The work was done before, with this result.
     Replay(Record),
-    /// An earlier run was interrupted, and the caller has refused to run again, for this reason.
+    /// The `decide` callback has rejected the run for this reason, usually because an earlier run
+    /// was interrupted and may have done the work.
     Interrupted(R),
-    /// The interrupted attempt has a fencing token, and the lock has none. The store refuses each
-    /// write under such a lock.
+    /// The [`Attempt`] of an interrupted run was stored with a fencing token, but the current lock
+    /// has no token. A missing token counts as zero, so the store rejects every write to this entry
+    /// under the current lock.
     NeedsToken,
-    /// Another holder has written the entry meanwhile, so the lock must have been lost.
+    /// Another holder of the lock has written the entry since it was read, so the caller must have
+    /// lost its lock.
     Superseded,
 }
 
-/// Reads the entry under its lock, and stores an attempt unless the work was done before.
+/// Reads the entry under its lock, and stores an [`Attempt`] unless the work was done before.
 ///
-/// `decide` gets the attempt of an interrupted run, if there is one. It returns the attempt to store,
-/// or the reason why the work must not run again. `decide` is called a second time if an interrupted
-/// attempt turns up where none was expected.
+/// `decide` receives the `Attempt` of an interrupted earlier run, or `None` if there is none. It
+/// returns the `Attempt` to store, or the reason why the work must not run.
+///
+/// `decide` may be called twice. With [`Known::ProbablyMissing`], it is called with `None` before
+/// the entry is read. If the store then returns an interrupted `Attempt`, `decide` is called again
+/// with that `Attempt`.
 pub(crate) async fn begin<W: Writer, R>(
     record: &mut RunningRecord<W>,
     known: Known,
@@ -100,7 +112,8 @@ pub(crate) async fn begin<W: Writer, R>(
     }
 }
 
-/// Finds out which entry has kept the attempt from being stored.
+/// Reads the entry again after the store has rejected the [`Attempt`], to find out why it was
+/// rejected.
 async fn superseded<W, R>(record: &RunningRecord<W>) -> Result<Start<R>, BoxError> {
     let is_rerun_without_token = record.target.is_rerun && record.target.token.is_none();
     Ok(match find(record).await? {

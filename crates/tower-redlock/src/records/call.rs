@@ -1,21 +1,25 @@
-//! The ids and fingerprints of the records of `Once`. All of them are stored formats.
+//! The record ids and the fingerprints that `Once` uses. They are written to the store, so they
+//! must not change.
 //!
-//! They are defined here because a recovery task for HTTP requests has to recognize such records,
-//! and the CLI has to find them.
+//! They are defined here and not in `once`, because the recovery of interrupted HTTP requests has
+//! to recognize and skip the records of `Once`, and the CLI has to find them.
 
 use super::fingerprint::{Fingerprint, hash};
 use super::id::RecordId;
 
-/// The fingerprint of a run that is in progress, or whose process has crashed. The `latest_at` of its
-/// attempt is the start of the run.
+/// The fingerprint that marks a run of `Once` as begun: the run is in progress, or its process has
+/// crashed. In an `Attempt` with this fingerprint, `latest_at` is the time at which the run began.
 pub(crate) const RUNNING: Fingerprint = Fingerprint(*b"redlock once: the run has begun.");
 
-/// The fingerprint of a run that is over. If the run has left an attempt, the `latest_at` of that
-/// attempt is the end of the run.
+/// The fingerprint that marks a run of `Once` as ended. If the run ended without a result, its
+/// `Attempt` stays in the store with this fingerprint, and `latest_at` is the time at which the run
+/// ended.
 pub(crate) const ENDED: Fingerprint = Fingerprint(*b"redlock once: the run has ended.");
 
-/// Returns the id of the record for a `key` of the `Once` with this `name`. The ids of requests hash
-/// another tag, so the two kinds can't collide.
+/// Returns the record id for a call with this `key` on the `Once` with this `name`.
+///
+/// The hash begins with the tag `once`. The ids of HTTP requests use a different tag, so the two
+/// kinds of id can't collide.
 #[must_use]
 pub fn id_of_call(name: &str, key: &str) -> RecordId {
     RecordId::from_bytes(hash([b"once", name.as_bytes(), key.as_bytes()]))

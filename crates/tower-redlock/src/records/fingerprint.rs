@@ -1,17 +1,22 @@
-//! The fingerprint of a record, and the hash from which fingerprints and ids are made.
+//! The request fingerprint, and the hash function for fingerprints and record ids.
 
 use sha2::{Digest, Sha256};
 
-/// A hash of the method, the path, the query, selected headers and the body of a request. The
-/// boundary of a multipart body is excluded. The layer compares fingerprints to detect a key that
-/// is reused for a different request.
+/// A hash of the content of a request, which detects an idempotency key that is reused for a
+/// different request.
 ///
-/// The hash is salted with the idempotency key, which the layer does not store. So a reader of the
-/// store can test guesses of a body only if the key can be guessed, or if the response repeats it.
-/// In these cases, leave a short secret such as a PIN out with
-/// [`fingerprint`](crate::idempotency::IdempotencyLayer::fingerprint).
+/// The hash covers the method, the path, the query, selected headers and the body, but not the
+/// boundary of a multipart body. `IdempotencyLayer` stores the fingerprint in the record, and
+/// compares it with the fingerprint of each retry.
 ///
-/// The records of [`Once`](crate::Once) have constant fingerprints, because `Once` compares no payloads.
+/// The hash is salted with the idempotency key, which the layer does not store. So somebody who can
+/// read the store can't check guesses of the body against the fingerprint, unless the key is easy
+/// to guess or appears in the stored response. In these two cases, use
+/// [`fingerprint`](crate::idempotency::IdempotencyLayer::fingerprint) to exclude short secrets,
+/// such as a PIN, from the hash.
+///
+/// The records of [`Once`](crate::Once) have constant fingerprints, because `Once` does not compare
+/// payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub(super) [u8; 32]);
 

@@ -8,13 +8,17 @@ use redlock_core::Key;
 
 use super::fingerprint::Fingerprint;
 
-/// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the
-/// caller, the method, the path and the `Idempotency-Key`. For a call of [`Once`](crate::Once), it is a
-/// hash of the name and the key.
+/// The id under which the idempotency record of a request is stored.
 ///
-/// The layer inserts it into the extensions of a request. A handler can pass it on to another
-/// service, as the idempotency key and as the reference of a charge. While that service remembers
-/// the key, it does the work once, even if the handler runs twice.
+/// The id is a hash of the [service name](crate::idempotency::IdempotencyLayer::service), the
+/// caller, the method, the path and the `Idempotency-Key`, so all retries of a request have the
+/// same id. For a call of [`Once`](crate::Once), it is a hash of the name of the `Once` and the key
+/// of the call.
+///
+/// `IdempotencyLayer` inserts the id into the extensions of the request. A handler can pass it on
+/// to another service, such as a payment provider, as the idempotency key and as the reference of a
+/// charge. As long as the provider remembers that key, it charges only once, even if the handler
+/// runs twice.
 ///
 /// ```
 /// use axum::Extension;
@@ -32,14 +36,16 @@ pub struct RecordId {
 }
 
 impl RecordId {
-    /// Returns the first 32 of the id's 64 hexadecimal digits. Send this reference to a payment
-    /// provider, as the idempotency key and as the reference of the charge. The whole id does not
-    /// fit, because some providers refuse more than 36 characters. `redlock records` accepts a
-    /// reference in place of the id of an unfinished record.
+    /// Returns a short form of the id: the first 32 of its 64 hexadecimal digits.
     ///
-    /// **A running service that sends all 64 digits, or any other part of the id, must not switch to
-    /// this method.** A retry would send the provider a different key than its first attempt did. It
-    /// would not find the charge of that attempt, and would charge again.
+    /// Send this string to a payment provider, as the idempotency key and as the reference of the
+    /// charge. The whole id is too long for some providers, which reject more than 36 characters.
+    /// For an in-progress record, `redlock records` accepts the short form in place of the id.
+    ///
+    /// **If your service already sends all 64 digits, or any other part of the id, do not switch to
+    /// this method.** A request that began before the switch and is retried after it would send the
+    /// provider two different keys. The retry would not find the first charge, and would charge
+    /// again.
     ///
     /// ```
     /// use tower_redlock::records::RecordId;
@@ -57,7 +63,8 @@ impl RecordId {
         Self { hash }
     }
 
-    /// Returns the id to which an alias leads. An alias has it in the place of its fingerprint.
+    /// Reads the id of the request that an alias record points to. An alias record stores that id
+    /// in its fingerprint field; see `Attempt::alias_of`.
     pub(crate) fn from_alias(fingerprint: Fingerprint) -> Self {
         Self::from_bytes(*fingerprint.as_bytes())
     }

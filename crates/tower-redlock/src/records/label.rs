@@ -1,14 +1,15 @@
-//! The text that tells an operator what an unfinished record is.
+//! The text that tells an operator which work an in-progress record belongs to.
 
 use std::fmt::{self, Write};
 
-/// The most bytes of a label.
+/// The maximum length of a label in bytes.
 const MAX_LEN: usize = 127;
 
 /// Replaces the end of a text that is too long.
 const ELLIPSIS: &str = "…";
 
-/// A stored label is one header line, in the field that has the headers of a finished record.
+/// A label is stored as the header line `redlock-label: TEXT\r\n`, in the field in which a
+/// completed record stores its response headers.
 const LINE_START: &[u8] = b"redlock-label: ";
 const LINE_END: &[u8] = b"\r\n";
 
@@ -16,8 +17,9 @@ const LINE_END: &[u8] = b"\r\n";
 /// `POST /orders/{id}/payments`. `redlock records list` prints it beside the id, which is only a
 /// hash.
 ///
-/// A label has at most 127 bytes and no control characters. It only informs an operator, and no
-/// decision depends on it. So it may be empty, for example if version 0.4.0 has written the attempt.
+/// A label has at most 127 bytes and no control characters. It only informs an operator, and the
+/// library bases no decision on it. A label may be empty, for example if the `Attempt` was written
+/// by a process with version 0.4.0, which stores no labels.
 ///
 /// ```
 /// use tower_redlock::records::Label;
@@ -33,8 +35,8 @@ pub struct Label {
 }
 
 impl Label {
-    /// Creates a label. Control characters are escaped, and a text that is too long is truncated and
-    /// ends with `…`.
+    /// Creates a label. Control characters are escaped. A text of more than 127 bytes is truncated,
+    /// and ends with `…`.
     #[must_use]
     pub fn new(text: impl fmt::Display) -> Self {
         let mut label = Self::default();
@@ -71,8 +73,8 @@ impl Label {
         if self.len == 0 { Vec::new() } else { [LINE_START, self.as_bytes(), LINE_END].concat() }
     }
 
-    /// Reads the stored form. Anything else gives an empty label, because a damaged label must not
-    /// hide its attempt.
+    /// Parses the stored form. Bytes in any other form give an empty label instead of an error,
+    /// because a damaged label must not make its in-progress record unreadable.
     pub(super) fn decode(stored: &[u8]) -> Self {
         let text = stored.strip_prefix(LINE_START).and_then(|line| line.strip_suffix(LINE_END));
         Self::new(String::from_utf8_lossy(text.unwrap_or_default()))

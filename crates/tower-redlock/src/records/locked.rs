@@ -1,4 +1,5 @@
-//! Interrupted work whose lock is held, so that a recovery task or an operator can store its outcome.
+//! Locks the record of interrupted work, so that a recovery task or an operator can reconcile it:
+//! mark the work as done, or remove the record so that a retry runs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ pub(crate) const NEEDS_TOKEN: &str = "the request began under a lock with a fenc
 /// The shortest time for which [`LockedRecord::complete_with_status`] keeps a record.
 const KEEP_STATUS: Duration = Duration::from_hours(24);
 
-/// The attempt of interrupted work, with its lock. Dropping this value releases the lock.
+/// The in-progress record of interrupted work, together with its lock. Dropping this value releases
+/// the lock.
 ///
 /// The type is public for the `redlock` CLI.
 #[must_use = "dropping this releases the lock"]
@@ -35,8 +37,9 @@ pub struct LockedRecord {
     store: Arc<dyn Store>,
 }
 
-/// The writer of a recovery. It gives up a slow write, because the attempt that the write would
-/// replace is as good as the new one.
+/// The [`Writer`] for [`LockedRecord::lock_if`], which drops a slow write instead of finishing it
+/// in the background. That write only stores an existing [`Attempt`] again, so the work counts as
+/// interrupted whether or not the write is applied.
 struct GivesUp;
 
 impl Writer for GivesUp {
@@ -46,7 +49,10 @@ impl Writer for GivesUp {
 }
 
 impl LockedRecord {
-    /// Locks the attempt with this id. Returns `None` if there is none, or if its work is running.
+    /// Acquires the lock of `id` without waiting, and reads its in-progress record.
+    ///
+    /// Returns `None` if the store has no in-progress record with this id, or if somebody else
+    /// holds the lock, as while the work is still running.
     ///
     /// # Errors
     ///
@@ -60,8 +66,8 @@ impl LockedRecord {
         Self::lock_if(redlock.lock_all([id.lock_key()]), store, id, &mut |_| true).await
     }
 
-    /// Like [`lock`](Self::lock), with a `request` for the key of `id`. It also returns `None` if
-    /// `accepts` refuses the stored attempt.
+    /// Like [`lock`](Self::lock), but acquires the lock with `request`, which must be for the lock
+    /// key of `id`. Also returns `None` if `accepts` returns false for the stored [`Attempt`].
     pub(crate) fn lock_if(
         request: LockRequest<Vec<Key>>,
         store: Arc<dyn Store>,
@@ -69,7 +75,8 @@ impl LockedRecord {
         accepts: &mut (dyn FnMut(&Attempt) -> bool + Send),
     ) -> Boundary<'_, Result<Option<Self>, BoxError>> {
         Box::pin(async move {
-            // A layer may have renewal turned off, but its TTL is meant for a handler.
+            // Always renew the lock. `request` may come from a layer that has renewal turned off,
+            // but the layer's TTL was chosen for a handler, and not for a recovery.
             let guard = match request.wait(Duration::ZERO).renew(true).await {
                 Ok(guards) => guards.into_iter().next(),
                 Err(error) if error.is_contended() => return Ok(None),
@@ -80,16 +87,18 @@ impl LockedRecord {
             let mut record =
                 RunningRecord::new(GivesUp, Arc::clone(&store), id, lease, Reruns::Allowed);
             let mut stored = None;
-            // Storing the attempt again gives it the fencing token of this lock.
+            // `begin` writes the `Attempt` back with the fencing token of this lock. From then on
+            // the store rejects late writes of the interrupted run, and accepts `abort` under this
+            // lock.
             let decide = |found: Option<Attempt>| {
                 let attempt =
                     found.filter(|attempt| attempt.alias_of().is_none() && accepts(attempt));
                 let attempt = attempt.ok_or(())?;
-                // If `latest_at` is missing, store the latest time at which the attempt can have
-                // begun. No attempt can begin while this lock is held, so the stored time is not too
-                // early. If the time were not stored, each pass would estimate it again. Each
-                // estimate could be the current time, and the attempt would never be old enough to
-                // be removed.
+                // If `latest_at` is missing, store its upper bound from `idle_since`. No run can
+                // begin while this lock is held, so the stored time is not too early. If the bound
+                // were not stored, each recovery pass would compute it again. With a distant expiry
+                // the bound is always the current time, so the `Attempt` would never be old enough
+                // to be removed.
                 Ok::<_, ()>(*stored.insert(attempt.with_latest_at(Some(attempt.idle_since()))))
             };
             let start = begin(&mut record, Known::Nothing, decide).await?;
@@ -109,7 +118,7 @@ impl LockedRecord {
         self.id
     }
 
-    /// Returns the attempt, as it was read under the lock.
+    /// Returns the in-progress record, as it was read under the lock.
     #[must_use]
     pub fn attempt(&self) -> Attempt {
         self.attempt
@@ -119,12 +128,14 @@ impl LockedRecord {
         self.guard.lease()
     }
 
-    /// Stores that the work was done, without a result, and releases the lock. The record is kept
-    /// at least as long as the attempt would have been.
+    /// Marks the work as done, by storing a completed record with `status` and without a body, and
+    /// releases the lock. The new record expires after 24 hours, or when the in-progress record
+    /// would have expired, whichever is later.
     ///
     /// # Errors
     ///
-    /// An error of the store. The outcome stays unknown then.
+    /// An error of the store. The write may or may not have been applied, so the work may still
+    /// count as interrupted.
     pub async fn complete_with_status(self, status: StatusCode) -> Result<WriteResult, BoxError> {
         let expires_at = unix_seconds(KEEP_STATUS).max(self.attempt.expires_at);
         let record =
@@ -132,30 +143,31 @@ impl LockedRecord {
         self.complete(record).await
     }
 
-    /// Replaces the attempt with `record`, and releases the lock.
+    /// Replaces the in-progress record with `record`, and releases the lock.
     pub(crate) async fn complete(self, record: Record) -> Result<WriteResult, BoxError> {
         let status = record.status.as_u16();
         let written = in_time(self.store.save(&self.id, record, self.guard.fencing_token())).await;
         self.log_and_release(written, "completed", Some(status)).await
     }
 
-    /// Removes the attempt, so that the next retry runs, and releases the lock.
+    /// Removes the in-progress record, so that the next retry runs the work, and releases the lock.
     ///
     /// # Errors
     ///
-    /// An error of the store. The outcome stays unknown then.
+    /// An error of the store. The write may or may not have been applied, so the work may still
+    /// count as interrupted.
     pub async fn abort(self) -> Result<WriteResult, BoxError> {
         let written = in_time(self.store.abort(&self.id, self.guard.fencing_token())).await;
         self.log_and_release(written, "aborted", None).await
     }
 
-    /// Releases the lock, and leaves the attempt in the store.
+    /// Releases the lock, and leaves the in-progress record in the store.
     pub(crate) async fn release(self) {
         self.guard.release().await;
     }
 
-    /// Logs the outcome and releases the lock. An aborted request leaves no record, so this event
-    /// is its only trace.
+    /// Logs the result of the write and releases the lock. After `abort` the store has no record of
+    /// the request, so this log event is its only trace.
     async fn log_and_release(
         self,
         written: Result<WriteResult, BoxError>,

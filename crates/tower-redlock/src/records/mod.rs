@@ -1,7 +1,8 @@
-//! The stores that remember which work was done.
+//! Stores for idempotency records, which remember which work was done.
 //!
-//! A lock keeps two processes from doing the same work at the same time, but it forgets the work
-//! when it is released. So the work also gets an [`Entry`] in a store, under its [`RecordId`]:
+//! A lock keeps two processes from doing the same work at the same time. But once the lock is
+//! released, nothing shows that the work was done, and a retry would do it again. So each piece of
+//! work also gets an [`Entry`] in a store, under its [`RecordId`]:
 //!
 //! ```text
 //!             the work begins                    the work has ended
@@ -11,9 +12,12 @@
 //!          no work was done
 //! ```
 //!
-//! An [`Attempt`] is an in-progress record, and is written only under the lock of its id. If a
-//! process gets that lock and finds an `Attempt`, the earlier work was interrupted, and its outcome
-//! is unknown. A [`Record`] has the result of finished work.
+//! An [`Attempt`] is an *in-progress record*. It is written before the work begins, by the process
+//! that holds the lock of the id. A [`Record`] is a *completed record*, which holds the result.
+//!
+//! If a process acquires the lock and finds an `Attempt` in the store, the previous holder lost or
+//! released the lock without storing a result, for example in a crash. Such work is called
+//! *interrupted*, and its outcome is unknown.
 //!
 //! [`IdempotencyLayer`](crate::IdempotencyLayer) writes these entries for HTTP requests, and
 //! [`Once`](crate::Once) for queue messages and scheduled jobs. Both can share one store.
@@ -22,8 +26,8 @@
 //!
 //! All instances of a service need the same store, because a retry may reach any of them.
 //!
-//! - Choose `SqlRecords` if the service has a database. A handler can then commit its work and its
-//!   record together. It needs the `postgres` or `sqlite` feature.
+//! - Choose `SqlRecords` if the service has a database. A handler can then commit its own writes
+//!   and its record in one transaction. `SqlRecords` needs the `postgres` or `sqlite` feature.
 //! - Choose `RedisRecords` if the service has only Redis or Valkey. The records are as durable as
 //!   that server.
 //! - Choose [`MemoryRecords`] for tests. It loses all records when the process ends.

@@ -1,24 +1,26 @@
-//! The entry of work that is running: its attempt is stored, and later replaced with the result or
-//! removed.
+//! Writes the entry of running work. An in-progress record (an [`Attempt`]) is stored before the
+//! work begins, and is later replaced with the result, or removed.
 //!
-//! An attempt that is left in the store without a lock counts as interrupted work, whose retries are
-//! refused by default. A slow store or a cancelled caller must not leave such an attempt behind. So
-//! if the caller stops waiting for a write, at the latest after `STORE_WAIT`, the write moves to a
-//! task that keeps the key locked.
+//! If an `Attempt` is still in the store after its lock is released, the work counts as
+//! interrupted, and by default its retries are rejected. A slow store or a cancelled caller must
+//! not cause that. So if the caller is cancelled during a write, or has waited for [`STORE_WAIT`],
+//! the write moves to a background task that keeps the lock held.
 //!
-//! An attempt is removed in these cases:
+//! An `Attempt` is removed in these cases:
 //!
 //! - No work was done, and the caller calls [`RunningRecord::remove`].
-//! - The write of the attempt has failed, but may have been applied.
-//! - The caller has timed out or was dropped before it read the result of the write. A task then
-//!   runs [`Target::remove_late`], which waits for that result.
+//! - Storing the `Attempt` returned an error, but the store may have applied the write.
+//! - The caller timed out or was cancelled while the `Attempt` was being stored. A background task
+//!   then runs [`Target::remove_late`], which waits for the write and undoes it.
 //!
-//! The attempt of a rerun is never removed, because the interrupted run may have done work.
+//! A *rerun* is a run that follows an interrupted run of the same work. Its `Attempt` is never
+//! removed, because the interrupted run may have done work.
 //!
-//! Without a fencing token, the store can't tell whose attempt a write removes or replaces. So such a
-//! write is never repeated, and is sent only while the lock is held. There is one exception: if the
-//! store has confirmed the attempt and the policy is [`Reruns::Refused`], no retry replaces that
-//! attempt, so its removal may come at any time.
+//! Without a fencing token, the store can't tell the caller's `Attempt` from one that a retry has
+//! stored since. So a write that removes an `Attempt`, or replaces it with another `Attempt`, is
+//! then tried only once, and is sent only while the lock is held. There is one exception: if the
+//! store has confirmed the caller's `Attempt` and the policy is [`Reruns::Refused`], no retry can
+//! replace that `Attempt`, so it may be removed even after the lock has ended.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -46,69 +48,77 @@ const LATE_WAIT: Duration = Duration::from_secs(120);
 /// may be dead. Ending the try lets the next try use another connection.
 const TRY_WAIT: Duration = Duration::from_secs(30);
 
-/// How long [`Target::remove_early`] waits before it removes an attempt whose write has no answer. If the
-/// store is only slow, it answers during this wait, and the extra call is not needed. If its
-/// connection is dead, the store has time to reconnect. The key stays locked for [`TRY_WAIT`], so
-/// half of that time is left for the removal.
+/// How long [`Target::remove_early`] waits before it removes an [`Attempt`] whose write is still
+/// unanswered.
+///
+/// If the store is only slow, it answers during this wait, and the early removal is not needed. If
+/// the connection is dead, the store has time to reconnect. The lock stays held for [`TRY_WAIT`],
+/// so waiting half of that time leaves the other half for the removal.
 const EARLY_ABORT_DELAY: Duration = Duration::from_secs(TRY_WAIT.as_secs() / 2);
 
-/// The limit of the exponential backoff between two tries of a write.
+/// The longest pause in the exponential backoff between two tries of a write.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// Limits the memory of the failed writes that this process repeats, with one permit for each byte.
-/// Without a limit, a store that accepts attempts and refuses responses would fill the memory.
+/// Limits the memory that failed writes occupy while this process retries them. The semaphore has
+/// one permit for each byte, and a write that can't get its permits is not retried.
+///
+/// Without this limit, the process would run out of memory if a store kept accepting in-progress
+/// records but failed to save responses.
 static REPEATED: Semaphore = Semaphore::const_new(REPEATED_BYTES as usize);
 
 const REPEATED_BYTES: u32 = 512 * 1024 * 1024;
 
-/// The approximate size of the tasks and the lock that a repeated write keeps, even a removal.
+/// The approximate memory, in bytes, of the tasks and the lock that stay alive while a write is
+/// retried. Every write is charged this amount, even a removal.
 const WRITE_OVERHEAD: usize = 7 * 1024;
 
-/// The most bytes that one write counts, so that 1,000 responses of any size are repeated.
+/// The maximum number of [`REPEATED`] permits that one write takes. With this cap, 1,000 responses
+/// can be retried at the same time, however large they are.
 const MAX_WRITE_COST: u32 = REPEATED_BYTES / 1000;
 
-/// Whether a retry runs work again that was interrupted.
+/// The policy for a retry of interrupted work.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reruns {
-    /// No retry runs, so no retry replaces a stored attempt.
+    /// The retry is rejected, so it never replaces the stored [`Attempt`].
     Refused,
-    /// A retry may run, and replaces the stored attempt with its own.
+    /// The retry may run, and then replaces the stored [`Attempt`] with its own.
     Allowed,
-    /// No attempts are stored, so a retry runs as if it were the first.
+    /// No [`Attempt`] is ever stored, so the retry runs as if it were the first run.
     Untracked,
 }
 
-/// When the entry is read under the lock.
+/// Whether the entry is read before the [`Attempt`] is stored, or in the same call to the store.
 #[derive(Clone, Copy)]
 pub(super) enum Read {
-    /// The entry was read before the attempt is stored.
+    /// The entry has already been read under the lock.
     Done,
-    /// The call that stores the attempt also reads the entry. The lock must have a fencing token,
-    /// for this reason: the store may have the attempt of an earlier, interrupted run. After an
-    /// error the caller removes its own attempt, and without a token it could remove the earlier
-    /// attempt instead.
+    /// The call that stores the [`Attempt`] also reads the entry.
+    ///
+    /// This requires a lock with a fencing token. If the call fails, the caller does not learn
+    /// whether the store already had the `Attempt` of an interrupted run, and tries to remove its
+    /// own `Attempt`. Without a token, it could remove the interrupted run's `Attempt` instead.
     WithWrite,
 }
 
-/// The write that ends an attempt.
+/// The final write of a run, which replaces or removes its [`Attempt`].
 enum LastWrite {
-    /// The result replaces the attempt.
+    /// Replace the `Attempt` with this result.
     Save(Record),
-    /// The attempt is removed.
+    /// Remove the `Attempt`.
     Remove,
-    /// This attempt replaces the stored one.
+    /// Replace the stored `Attempt` with this one.
     Replace(Attempt),
 }
 
-/// The entry of work that runs under the lock of `W`. [`begin`](super::begin::begin) stores its
-/// attempt.
+/// Writes the entry of one run, while the [`Writer`] `W` holds its lock.
+/// [`begin`](super::begin::begin) makes the first write, which stores the [`Attempt`].
 pub(crate) struct RunningRecord<W> {
     writer: W,
     pub(super) target: Target,
 }
 
-/// The entry to which the writes go. It does not keep the lock, so that a write can outlive its
-/// [`Writer`].
+/// The store and the id of an entry, with all else that is needed to write it. A `Target` does not
+/// keep the lock held, so a background task can own one after the [`Writer`] is dropped.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) store: Arc<dyn Store>,
@@ -116,12 +126,12 @@ pub(super) struct Target {
     lease: Option<Lease>,
     pub(super) token: Option<FencingToken>,
     pub(super) reruns: Reruns,
-    /// Whether the store had the attempt of an interrupted run.
+    /// True if the lookup under the lock found the [`Attempt`] of an interrupted run.
     pub(super) is_rerun: bool,
 }
 
 impl<W: Writer> RunningRecord<W> {
-    /// `writer` holds the lock of `id`, which has this `lease`.
+    /// `writer` must hold the lock of `id`, and `lease` is the lease of that lock.
     pub(crate) fn new(
         writer: W,
         store: Arc<dyn Store>,
@@ -137,10 +147,12 @@ impl<W: Writer> RunningRecord<W> {
         &self.writer
     }
 
-    /// Returns whether a write may still reach the store after the lock has ended. By then a retry
-    /// may have begun, and the late write must not overwrite the attempt of that retry. This is
-    /// certain if retries are refused, because they store no attempt. Otherwise it is certain only
-    /// if the lock has a fencing token, because the retry's attempt then has a larger token.
+    /// Returns true if it is safe for a write to reach the store after the lock has ended.
+    ///
+    /// By then a retry may have begun, and the late write must not overwrite the retry's
+    /// [`Attempt`]. With [`Reruns::Refused`] that can't happen, because a rejected retry stores
+    /// nothing. With [`Reruns::Allowed`] it takes a fencing token: the retry's `Attempt` then has a
+    /// larger token, so the store rejects the late write.
     pub(crate) fn may_be_written_late(&self) -> bool {
         match self.target.reruns {
             Reruns::Refused => true,
@@ -149,17 +161,19 @@ impl<W: Writer> RunningRecord<W> {
         }
     }
 
-    /// Stores the attempt, and waits up to [`STORE_WAIT`] for the result. After a timeout the work
-    /// does not run, so a task removes the attempt once it is stored. Otherwise a retry would find
-    /// interrupted work.
+    /// Stores the [`Attempt`], and waits up to [`STORE_WAIT`] for the store's answer.
+    ///
+    /// After a timeout the work does not run, but the write may still succeed. A background task
+    /// then removes the `Attempt`, because a retry would mistake it for interrupted work.
     pub(super) async fn store_attempt(
         &self,
         attempt: Attempt,
         read: Read,
     ) -> Result<Begun, BoxError> {
         let Target { id, token, is_rerun, .. } = self.target;
-        // Replace only an interrupted attempt that the lookup has seen. An attempt that has appeared
-        // since then comes from a second holder of the lock, and must stay.
+        // Replace an existing `Attempt` only if the lookup has seen it, so that it belongs to an
+        // interrupted run. An `Attempt` that has appeared since the lookup comes from a second
+        // holder of the lock, and must stay.
         let existing = if is_rerun { Existing::Replace } else { Existing::Keep };
         let store = Arc::clone(&self.target.store);
         let begin = within(LATE_WAIT, async move {
@@ -169,37 +183,39 @@ impl<W: Writer> RunningRecord<W> {
             }
         });
         let finish = |begin| self.target.clone().remove_late::<W>(begin).boxed();
-        // If the write hangs, keep the key locked for `TRY_WAIT` and not for the longer `LATE_WAIT`.
-        // The work has not run, so a retry should soon get its chance.
+        // If the write hangs, keep the lock held for `TRY_WAIT` and not for the longer `LATE_WAIT`.
+        // The work has not run, so a retry should be able to get the lock soon.
         let answer = await_or_detach(&self.writer, TRY_WAIT, begin, finish).await;
         let begun = answer.ok_or_else(|| no_answer(STORE_WAIT))?;
         if begun.as_ref().is_err_and(|error| !is_refused(error)) {
-            // The attempt may be stored even though the store did not confirm it. If it is not, a
-            // retry can store its own attempt under any policy, and only a fencing token protects
-            // that attempt from a late removal.
+            // The store may have applied the write despite the error, so remove the `Attempt`. But
+            // if the write was not applied, a retry finds no entry and stores its own `Attempt`,
+            // even with `Reruns::Refused`. A late removal could delete the retry's `Attempt`, so it
+            // is allowed only with a fencing token.
             self.remove_first_attempt(token.is_some()).await;
         }
         begun
     }
 
-    /// Replaces the attempt with the result of the work. If `may_repeat` is set, a failed write is
-    /// repeated for up to [`LATE_WAIT`], so that a short failover of the store does not leave the
-    /// work interrupted.
+    /// Replaces the [`Attempt`] with the result of the work. If `may_repeat` is true, a failed
+    /// write is retried for up to [`LATE_WAIT`], so that completed work does not count as
+    /// interrupted after a short failover of the store.
     ///
     /// Returns `None` if the write fails or takes longer than [`STORE_WAIT`].
     pub(crate) async fn save(&self, record: Record, may_repeat: bool) -> Option<WriteResult> {
         self.write_last(LastWrite::Save(record), may_repeat).await
     }
 
-    /// Removes the attempt, because no work was done. Does nothing in a rerun, because the
-    /// interrupted run may have done work.
+    /// Removes the [`Attempt`]. Call this if no work was done. In a rerun it does nothing, because
+    /// the earlier, interrupted run may have done work.
     pub(crate) async fn remove(&self) {
         if self.target.reruns != Reruns::Untracked {
             self.remove_first_attempt(self.may_be_written_late()).await;
         }
     }
 
-    /// Replaces the attempt with another one, because the work has ended without a result.
+    /// Replaces the stored [`Attempt`] with `attempt`. Call this if the work has ended without a
+    /// result.
     pub(crate) async fn replace(&self, attempt: Attempt) {
         let Target { store, id, token, .. } = &self.target;
         if token.is_some() {
@@ -213,15 +229,18 @@ impl<W: Writer> RunningRecord<W> {
         }
     }
 
+    /// Removes the [`Attempt`], unless this run is a rerun. `may_be_late` is true if the removal
+    /// may safely reach the store after the lock has ended.
     async fn remove_first_attempt(&self, may_be_late: bool) {
         let Target { store, id, token, is_rerun, .. } = &self.target;
         if *is_rerun {
             return;
         }
         if may_be_late {
-            // `write_last` keeps waiting, because a store may discard a call that nobody waits for.
-            // Without a token it tries only once: a try that fails may still have removed the
-            // attempt, and the next try could then remove that of a retry.
+            // Use `write_last`, which keeps a slow call alive in a background task, because a store
+            // may discard a call whose future is dropped. Without a token, try only once: a try
+            // that returns an error may still have removed the `Attempt`, and a second try could
+            // then remove the `Attempt` of a retry.
             self.write_last(LastWrite::Remove, token.is_some()).await;
         } else if self.target.holds_lock()
             && let Err(error) = in_time(store.abort(id, None)).await
@@ -230,8 +249,8 @@ impl<W: Writer> RunningRecord<W> {
         }
     }
 
-    /// Runs the write, which continues in a task if it is slow or the caller is dropped. Returns
-    /// `None` if the write fails or takes longer than [`STORE_WAIT`].
+    /// Runs the write, which continues in a background task if it is slow or the caller is
+    /// cancelled. Returns `None` if the write fails or takes longer than [`STORE_WAIT`].
     async fn write_last(&self, write: LastWrite, may_repeat: bool) -> Option<WriteResult> {
         let id = self.target.id;
         let is_save = matches!(write, LastWrite::Save(_));
@@ -259,25 +278,28 @@ impl Target {
         self.lease.as_ref().is_some_and(|lease| !lease.remaining().is_zero())
     }
 
-    /// Removes the attempt of a caller that has stopped waiting for its write. The write has no
-    /// answer yet, but the store may have saved the attempt, and only the reply may be lost. The
-    /// removal is tried only once, because the permits of [`REPEATED`] are needed to save results.
+    /// Tries to remove the [`Attempt`] after [`EARLY_ABORT_DELAY`], while the write that stores it
+    /// is still unanswered. The store may have applied that write, and only the reply may be lost.
+    ///
+    /// The removal is tried only once, because retrying would take permits of [`REPEATED`], which
+    /// are needed for saving results.
     async fn remove_early(&self) {
         if self.token.is_some() && !self.is_rerun {
             sleep(EARLY_ABORT_DELAY).await;
-            // An error is ignored here. `remove_late` runs afterwards, and logs a warning if the
-            // attempt stays in the store.
+            // Ignore any error. `remove_late` tries again afterwards, and logs a warning if the
+            // `Attempt` stays in the store.
             _ = within(TRY_WAIT, self.store.abort(&self.id, self.token)).await;
         }
     }
 
-    /// Removes the attempt of a caller that timed out or was dropped while the attempt was being
-    /// stored, so that its work never ran. `begin` is that write.
+    /// Removes the [`Attempt`] of a caller that timed out or was cancelled while the `Attempt` was
+    /// being stored, and whose work therefore never ran. `begin` is the pending write that stores
+    /// the `Attempt`.
     async fn remove_late<W: Writer>(self, begin: Write<Begun>) {
         let late = match select(begin, pin!(self.remove_early())).await {
             Either::Left((late, _)) => late,
             // `remove_early` has ended before the write was answered. The write may still store the
-            // attempt after that removal, so keep waiting for its result.
+            // `Attempt` after that removal, so keep waiting for its result.
             Either::Right(((), begin)) => begin.await,
         };
         let removed = match late {
@@ -285,14 +307,15 @@ impl Target {
             Err(error) if is_refused(&error) => return,
             _ if self.is_rerun => return,
             _ if self.token.is_some() => self.write_with_retries(LastWrite::Remove, true).await,
-            // Without a fencing token, `abort` can't tell whose attempt it removes. The removal is
-            // still safe here, because this caller's write has succeeded, and no retry replaces its
-            // attempt.
+            // Without a fencing token, `abort` can't tell whose `Attempt` it removes. The removal
+            // is still safe here: this caller's write has succeeded, and with `Reruns::Refused` no
+            // retry replaces the stored `Attempt`.
             Ok(_) if self.reruns == Reruns::Refused => {
                 within(LATE_WAIT, self.store.abort(&self.id, None)).await
             }
             Ok(_) if self.holds_lock() => in_time(self.store.abort(&self.id, None)).await,
-            // A retry may have replaced the attempt with its own, so the attempt is not removed.
+            // The lock has ended and had no token. The stored `Attempt` may belong to a retry by
+            // now, so leave it.
             Ok(_) => return,
             Err(error) => Err(error),
         };
@@ -301,7 +324,8 @@ impl Target {
         }
     }
 
-    /// Makes the write. If `may_repeat` is set, a failed write is repeated for up to [`LATE_WAIT`].
+    /// Sends the write. If it fails, `may_repeat` is true and [`REPEATED`] has enough permits,
+    /// retries it with exponential backoff for up to [`LATE_WAIT`].
     async fn write_with_retries(
         &self,
         mut write: LastWrite,

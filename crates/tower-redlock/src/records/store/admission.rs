@@ -1,14 +1,14 @@
 //! Admission control: the queue in which new requests wait while the store is busy.
 //!
-//! A request calls the store three times: to look up its record, to store its attempt, and to store
-//! its response. Under overload, the lookups of new requests would crowd out the writes, and no
-//! request would finish. So concurrent lookups are limited here, and writes go straight to the
-//! store.
+//! A request calls the store three times: to look up its record, to store its in-progress record,
+//! and to store its response. Under overload, the lookups of new requests would crowd out the
+//! writes, and no request would finish. So concurrent lookups are limited here, and writes go
+//! straight to the store.
 //!
-//! A request is refused only after it has waited, or if the queue reaches its memory limits. A
-//! short queue would refuse bursts that the store can handle. If requests were refused whenever the
-//! store is slow, the load would swing between too low and too high, because all refused clients
-//! retry as soon as the store has caught up.
+//! A request is rejected only after it has waited, or if the queue has reached its memory limits.
+//! Rejecting earlier would do harm. A short queue would reject bursts that the store can handle.
+//! And if requests were rejected whenever the store is slow, the load would swing between too low
+//! and too high, because all rejected clients retry as soon as the store has caught up.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,8 +26,9 @@ use crate::store_call::{Overloaded, STORE_WAIT, no_answer};
 /// about to give up.
 const WAITS: u32 = 3;
 
-/// The target latency of a lookup, to which the concurrency limit adapts. It is well below
-/// [`STORE_WAIT`], so that the writes of admitted requests do not time out.
+/// The target latency of a lookup. If lookups take longer, the limit on concurrent lookups is
+/// lowered. The target is well below [`STORE_WAIT`], so that the writes of admitted requests do not
+/// time out.
 const TARGET: Duration = Duration::from_secs(2);
 
 /// This many lookups are added to the concurrency limit that is computed from the latency. So some
@@ -51,22 +52,25 @@ const SMALL_BODY: usize = 16 << 10;
 /// The queue in which new requests wait while a [`RecordStore`](crate::records::RecordStore) is
 /// busy.
 ///
-/// It lets an [overloaded](crate::guide::overload) store finish the requests that it has begun.
-/// `SqlRecords` and `RedisRecords` have such a queue. To give your own store one, keep an
-/// `Admission` in it, and return that from
+/// The queue limits how many new requests look up their record at the same time, so that an
+/// [overloaded](crate::guide::overload) store can still complete the requests that are already
+/// running. `SqlRecords` and `RedisRecords` each have such a queue. To give your own store one,
+/// keep an `Admission` in it, and return a reference from
 /// [`RecordStore::admission`](crate::records::RecordStore::admission).
 ///
 /// # How the queue works
 ///
-/// - Only a limited number of lookups run at a time. In each instance, the limit is the number of
-///   connections in the pool of `SqlRecords`, or 512 with `RedisRecords`. The instance lowers its limit
-///   while lookups take more than two seconds, for example because several instances share the store.
-///   The limit never falls below two, however many instances share a slow database.
-/// - A duplicate waits like a new request, because the layer recognizes a duplicate only by its
-///   lookup.
-/// - A store that answers nothing counts as down. A waiting request checks every 5 seconds whether
-///   the store has answered any lookup in that time. If it has not, the request gets its 503 without
-///   waiting for the full 15 seconds.
+/// - Each instance of the service runs a limited number of lookups at a time: at most the number of
+///   connections in the pool of `SqlRecords`, or 512 with `RedisRecords`. Further requests wait for
+///   up to 15 seconds, and then get a 503.
+/// - While lookups take more than two seconds, the instance lowers its limit. That happens, for
+///   example, if several instances share a busy store. The limit is never lowered below two,
+///   however many instances share a slow database.
+/// - A retry waits like a new request, even if its response is already stored, because the layer
+///   needs the lookup to recognize it as a retry.
+/// - If the store is down, requests fail sooner. A waiting request checks every 5 seconds whether
+///   any lookup has succeeded in that time. If none has, the request gets its 503 without waiting
+///   for the full 15 seconds.
 /// - Waiting requests keep their bodies in memory. While those bodies exceed 256 MiB together, the
 ///   queue accepts only requests with a body of up to 16 KiB. A larger request that would have to wait
 ///   gets the 503 at once. So a burst of uploads can't keep ordinary payments out.
@@ -86,9 +90,10 @@ struct Queue {
     /// The total size of the bodies of the waiting requests.
     waiting_bytes: usize,
     arrivals: u64,
-    /// How many of the next permits go to the newest waiter instead of the oldest. The number grows
-    /// by one for each waiter that gives up. The newest waiter is preferred because a long queue in
-    /// strict FIFO order would admit only requests whose clients are about to give up.
+    /// How many of the next admissions go to the newest waiter instead of the oldest. The number
+    /// grows by one for each waiter that times out or is cancelled. Such waiters show that the
+    /// queue is too long, and strict FIFO order would then admit only requests whose clients are
+    /// about to give up.
     given_up: usize,
     /// The number of lookups that have succeeded.
     answers: u64,
@@ -103,8 +108,10 @@ struct Waiter {
 
 impl Admission {
     /// Creates a queue that lets up to `max_lookups` requests look up their record at the same
-    /// time, and at least one. Pass the number of calls that the store can run at once, such as the
-    /// size of its pool. Fewer requests are admitted while lookups take more than two seconds.
+    /// time.
+    ///
+    /// Pass the number of calls that the store can run at once, such as the size of its pool. Zero
+    /// counts as one. Fewer requests are admitted while lookups take more than two seconds.
     #[must_use]
     pub fn new(max_lookups: usize) -> Self {
         let max_lookups = max_lookups.max(1);
@@ -164,11 +171,11 @@ pub(crate) struct Permit<'a> {
 
 #[derive(Clone, Copy)]
 enum Stage {
-    /// The value is the request's key in `Queue::waiting`. If that key is gone, the request was
-    /// admitted and has not been polled since.
+    /// The request is waiting, under this key in `Queue::waiting`. If the map does not contain the
+    /// key, the request has been admitted, but its future has not been polled since.
     Waiting(u64),
-    /// The value is the number of lookups that were running when this request was admitted,
-    /// including its own.
+    /// The request is admitted. The value is the number of lookups that were running at its
+    /// admission, including its own.
     Running(usize),
 }
 

@@ -1,5 +1,5 @@
-//! The schedule on which a store deletes its expired records and counts its overdue requests: once
-//! a minute, while it gets requests.
+//! The schedule of a store's background tasks, which delete expired records and count overdue
+//! requests. Each runs once a minute, but only while the store gets requests.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! A store without its type, so that the code of the layer that calls it is not generic. An
-//! application would otherwise compile that code in each of its builds: see ARCHITECTURE.md.
+//! A type-erased [`RecordStore`], so that the code that calls a store is not generic. Generic code
+//! would be compiled again in each build of the application; see "Why do some functions return a
+//! boxed future?" in ARCHITECTURE.md.
 
 use redlock_core::FencingToken;
 
@@ -11,8 +12,8 @@ use crate::{Boundary, BoxError};
 
 type Call<'a, T> = Boundary<'a, Result<T, BoxError>>;
 
-/// The methods of [`RecordStore`] that a request calls. Those with a default are forwarded too,
-/// because a store may have its own.
+/// The methods of [`RecordStore`] that a request calls, as a dyn-compatible trait. Methods with a
+/// default implementation are forwarded too, because a store may override them.
 pub(crate) trait Store: Send + Sync {
     fn find<'a>(&'a self, id: &'a RecordId) -> Call<'a, Option<Entry>>;
 

@@ -15,19 +15,21 @@ use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::records::id::RecordId;
 
-/// A store in the memory of this process, for tests. A new process has no records, so it handles
-/// the retries of earlier requests again. In production, use `SqlRecords` or `RedisRecords`, even
-/// for a single instance.
+/// A store that keeps its records in the memory of this process, for tests.
+///
+/// The records are lost when the process ends, so after a restart the retry of an earlier request
+/// runs the handler again. In production, use `SqlRecords` or `RedisRecords`, even for a single
+/// instance.
 ///
 /// | limit | default |
 /// |---|---|
 /// | [`max_records`](Self::max_records) | 10,000 records |
 /// | [`max_bytes`](Self::max_bytes) | 64 MiB of headers and bodies |
 ///
-/// A full store refuses new requests with a 503 until records expire, which takes 30 days for a
-/// failed request that no [recovery](crate::idempotency::Recovery) aborts. It evicts none, because
-/// the retry of an evicted request would be handled again. A running request still stores its
-/// response, even if that exceeds a limit.
+/// When the store is full, new requests get a 503 until records expire. The record of a failed
+/// request expires only after 30 days, unless a [recovery](crate::idempotency::Recovery) aborts it.
+/// The store never evicts a record, because a retry would then run the handler again. A request
+/// that is already running still stores its response, even if that exceeds a limit.
 ///
 /// Clones share their records, so several layers can use one store.
 ///
@@ -93,18 +95,16 @@ impl MemoryRecords {
     }
 
     /// Limits the number of records. The minimum is 1. Default: 10,000.
-    ///
-    /// A request with a JWT or a signature has two records, unless the layer has a
-    /// [`caller`](crate::idempotency::IdempotencyLayer::caller).
     #[must_use]
     pub fn max_records(self, records: usize) -> Self {
         Self { max_records: records.max(1), ..self }
     }
 
     /// Limits the total size of the records in bytes, counting 512 bytes of overhead for each
-    /// record. A response that is larger than the whole limit is stored without its body, and
-    /// duplicates get a 410, or the stored status if they are HTTP webhooks. The minimum is 512.
-    /// Default: 64 MiB.
+    /// record. The minimum is 512. Default: 64 MiB.
+    ///
+    /// If a single response exceeds the whole limit, only its status is stored. A retry then gets a
+    /// 410. The retry of an HTTP webhook gets the stored status instead.
     #[must_use]
     pub fn max_bytes(self, bytes: usize) -> Self {
         // The upper bound keeps the sum of the records' sizes from overflowing, even after each
@@ -112,9 +112,11 @@ impl MemoryRecords {
         Self { max_bytes: bytes.clamp(OVERHEAD, usize::MAX / 4), ..self }
     }
 
-    /// The minimum number of bytes that a record counts as: about `max_bytes / max_records`. With
-    /// this minimum, `max_records` records fill the store even if they are small. So one limit on
-    /// the total size enforces both `max_bytes` and `max_records`.
+    /// The minimum number of bytes that a record is charged: about `max_bytes / max_records`.
+    ///
+    /// This lets one limit on the total size enforce both `max_bytes` and `max_records`. For
+    /// example, with 1,000,000 bytes and 100 records, each record counts as at least 10,000 bytes,
+    /// so 100 records fill the store however small they are.
     fn min_cost(&self) -> usize {
         self.max_bytes.div_ceil(self.reachable_records())
     }
@@ -123,7 +125,8 @@ impl MemoryRecords {
         self.min_cost().saturating_mul(self.reachable_records())
     }
 
-    /// The maximum number of records that fit into `max_bytes`.
+    /// The maximum number of records: `max_records`, or fewer if their [`OVERHEAD`] alone would
+    /// exceed `max_bytes`.
     fn reachable_records(&self) -> usize {
         self.max_records.min(self.max_bytes / OVERHEAD).max(1)
     }
@@ -149,7 +152,9 @@ impl RecordStore for MemoryRecords {
         if let Some(stored) = records.by_id.get(id) {
             return Ok(Some(stored.entry.clone()));
         }
-        // The handler may run next, and with `Unfinished::Rerun` no write comes before it.
+        // If the store is full, fail already in this lookup. With `Unfinished::Rerun` no
+        // in-progress record is written, so this is the last chance to reject the request before
+        // its handler runs.
         self.check_room(&records)?;
         Ok(None)
     }
@@ -181,7 +186,7 @@ impl RecordStore for MemoryRecords {
     ) -> Result<WriteResult, BoxError> {
         let mut record = record.compact();
         if size(&record) > self.max_bytes {
-            // Keep only the status, which is enough to stop a retry from running again.
+            // Keep only the status. That is enough to keep a retry from running the handler again.
             record.body = None;
             record.headers = HeaderMap::new();
             record.trailers = HeaderMap::new();
@@ -218,9 +223,9 @@ impl RecordStore for MemoryRecords {
 }
 
 impl MemoryRecords {
-    /// Writes an entry, or returns the existing entry if it must stay. A response always stays. An
-    /// attempt is replaced only if `attempts` is `Replace` and its fencing token is not larger than
-    /// `token`.
+    /// Writes an entry, or returns the existing entry if it must not be replaced. A completed
+    /// record is never replaced. An in-progress record is replaced only if `attempts` is `Replace`
+    /// and its fencing token is not larger than `token`.
     fn write(
         &self,
         id: &RecordId,
@@ -242,7 +247,8 @@ impl MemoryRecords {
         if let Some(kept) = existing.filter(|stored| !may_replace(stored)) {
             return Ok(Begun::Found(kept.entry.clone()));
         }
-        // A response is always stored, because its work is done.
+        // Only a new in-progress record needs room. A response is stored even in a full store,
+        // because its work is already done.
         if existing.is_none() && matches!(entry, Entry::Unfinished(_)) {
             self.check_room(&records)?;
         }

@@ -1,4 +1,4 @@
-//! The trait of a store of records, and what it stores.
+//! The [`RecordStore`] trait, and the types that it stores and returns.
 
 pub(super) mod admission;
 mod cleanup;
@@ -33,32 +33,39 @@ use super::id::RecordId;
 use super::label::Label;
 use crate::BoxError;
 
-/// The minimum time for which an attempt without a response is stored. It is longer than the usual
-/// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out
-/// the outcome.
+/// The minimum time for which an in-progress record is stored. It is longer than the default
+/// `keep_for` of 24 hours, because a client may retry after a weekend, and an operator needs time
+/// to find out the outcome of an interrupted request.
 pub(crate) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
 
-/// The storage in which an [`IdempotencyLayer`](crate::IdempotencyLayer) and a [`Once`](crate::Once)
-/// keep their records.
+/// The storage in which an [`IdempotencyLayer`](crate::IdempotencyLayer) and a
+/// [`Once`](crate::Once) keep their records.
 ///
 /// This crate has three stores: `SqlRecords` with the `sqlite` or `postgres` feature,
-/// [`RedisRecords`](super::RedisRecords), and [`MemoryRecords`](super::MemoryRecords) for tests.
-/// Implement this trait for any other database.
+/// [`RedisRecords`](super::RedisRecords), and [`MemoryRecords`] for tests. Implement this trait for
+/// any other database.
 ///
-/// A store has at most one [`Entry`] for each id: an [`Attempt`] while the request is unfinished,
-/// and then the [`Record`] of its response. Each write carries the fencing token of the request's
-/// lock, a number that is larger for each later lock. The store keeps the token with the `Entry`.
-/// [`begin`](Self::begin) and [`save`](Self::save) may replace an existing `Entry` in two cases:
+/// A store has at most one [`Entry`] for each id. While the request is in progress, the entry is an
+/// [`Attempt`]. When the handler has returned, the [`Record`] of its response replaces the
+/// `Attempt`.
 ///
-/// - It has expired.
-/// - It is an attempt, and its token is not larger than the token of the write. `begin` replaces
-///   such an attempt only if it is called with [`Existing::Replace`].
+/// Each write carries the fencing token of the request's lock, a number that is larger for each
+/// later lock on the same id. The store must keep the token with the `Entry`.
+/// [`begin`](Self::begin) and [`save`](Self::save) may replace an existing `Entry` in only two
+/// cases:
 ///
-/// Otherwise the store changes nothing and returns [`WriteResult::Superseded`]. A request that lost
-/// its lock therefore can't replace what a later request has stored, and no response is replaced
-/// before it expires. The comparison and the write must be atomic. With
-/// [`Safety::Plain`](redlock_core::config::Safety::Plain) locks have no token. Treat a missing token as
-/// zero.
+/// - The existing entry has expired.
+/// - The existing entry is an `Attempt`, and its token is not larger than the token of the write.
+///   `begin` replaces such an `Attempt` only if it is called with [`Existing::Replace`].
+///
+/// Otherwise the store must change nothing, and return [`WriteResult::Superseded`]. The comparison
+/// and the write must be atomic. With [`Safety::Plain`](redlock_core::config::Safety::Plain), locks
+/// have no token. Treat a missing token as zero.
+///
+/// These rules ensure that no response is replaced before it expires, and that a request that has
+/// lost its lock can't overwrite what a later request has stored. For example, a request stores its
+/// `Attempt` with token 7 and then loses its lock. A retry replaces the `Attempt` with token 8. If
+/// the first request now calls `save` with token 7, it gets `Superseded`.
 ///
 /// # Large expiries
 ///
@@ -82,7 +89,7 @@ pub trait RecordStore: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    /// An error of the store. The layer then responds with a 503, and does not run the handler.
     ///
     /// # Cancel safety
     ///
@@ -92,17 +99,18 @@ pub trait RecordStore: Send + Sync + 'static {
         id: &RecordId,
     ) -> impl Future<Output = Result<Option<Entry>, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Looks for an `Entry` before the request has its lock. The default calls
-    /// [`find`](Self::find).
+    /// Looks up an `Entry` before the request has acquired its lock. The default implementation
+    /// calls [`find`](Self::find).
     ///
-    /// The layer replays a record that this call returns. It runs no handler without another lookup
-    /// under the lock. So a store may override `peek` with a cheaper lookup, which leaves out the
-    /// checks that are needed only before a handler runs. A store that wraps another store is
-    /// faster if it forwards this call.
+    /// If this call returns a completed record, the layer replays it. Before the layer runs a
+    /// handler, it always looks up the entry again under the lock. So a store may override `peek`
+    /// with a cheaper lookup that skips the checks that matter only before a handler runs. For
+    /// example, `RedisRecords` skips checking the eviction policy of its server. If your store
+    /// wraps another store, forward this call to keep the cheaper lookup.
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    /// An error of the store. The layer then responds with a 503, and does not run the handler.
     ///
     /// # Cancel safety
     ///
@@ -114,29 +122,33 @@ pub trait RecordStore: Send + Sync + 'static {
         self.find(id)
     }
 
-    /// Stores that a request begins. The layer calls this under the lock, before the handler runs.
-    /// If the store already has an attempt with this id that has not expired, `existing` says
-    /// whether to keep or replace that attempt.
+    /// Stores the in-progress record of a request.
+    ///
+    /// The layer calls this under the lock, before the handler runs. If the store already has an
+    /// unexpired [`Attempt`] with this id, `existing` says whether to keep or replace it.
     ///
     /// Store [`Attempt::started_at`] unchanged. Its largest value is 253,402,300,799, the end of
     /// the year 9999.
     ///
     /// Store [`Attempt::latest_at`] too. Each write has to replace the stored value, even if the
-    /// new value is `None`. A store that does not keep `latest_at` is still safe, but
-    /// [`Recovery::run`](crate::idempotency::Recovery::run) then has to estimate the start of the latest attempt
-    /// from the expiry. Under [`Unfinished::PassToHandler`](crate::idempotency::Unfinished::PassToHandler) with
-    /// a `keep_for` above 30 days, the estimate delays the abort of a request by the part of
-    /// `keep_for` that exceeds 30 days. With a `keep_for` of `Duration::MAX`, the request is never
-    /// aborted. In such a store, [`Once::rerun_after`](crate::Once::rerun_after) works only with a
-    /// delay of zero.
+    /// new value is `None`. A store that does not keep `latest_at` is still safe, but has two
+    /// drawbacks:
+    ///
+    /// - [`Recovery::run`](crate::idempotency::Recovery::run) has to estimate from the expiry when
+    ///   the handler last started. Under
+    ///   [`Unfinished::PassToHandler`](crate::idempotency::Unfinished::PassToHandler), a `keep_for`
+    ///   above 30 days makes this estimate too late, which delays aborting an interrupted request.
+    ///   For example, a `keep_for` of 40 days delays it by 10 days. With `Duration::MAX`, the
+    ///   request is never aborted.
+    /// - [`Once::rerun_after`](crate::Once::rerun_after) works only with a delay of zero.
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    /// An error of the store. The layer then responds with a 503, and does not run the handler.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the attempt may or may not be stored.
+    /// If the future is dropped, the `Attempt` may or may not be stored.
     fn begin(
         &self,
         id: &RecordId,
@@ -145,20 +157,20 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Stores that a request begins, unless the store has an `Entry` with this id that has not
-    /// expired. Returns that `Entry` then, and changes nothing.
+    /// Returns the unexpired `Entry` with this id, or stores `attempt` if there is none. If an
+    /// `Entry` is returned, the store is unchanged.
     ///
-    /// The default calls [`find`](Self::find), and then [`begin`](Self::begin) with
+    /// The default implementation calls [`find`](Self::find), and then [`begin`](Self::begin) with
     /// [`Existing::Keep`]. Override it if the database can do both in one atomic step, which saves
     /// a round trip for each new request.
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    /// An error of the store. The layer then responds with a 503, and does not run the handler.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the attempt may or may not be stored.
+    /// If the future is dropped, the `Attempt` may or may not be stored.
     fn find_or_begin(
         &self,
         id: &RecordId,
@@ -173,12 +185,12 @@ pub trait RecordStore: Send + Sync + 'static {
         }
     }
 
-    /// Stores the response of a request. This replaces its attempt.
+    /// Stores the response of a request, replacing its in-progress record.
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer may try again for up to two minutes. The response is sent
-    /// meanwhile, because the request was handled.
+    /// An error of the store. The layer may retry the call for up to two minutes. The client gets
+    /// the response in any case, because the handler has already run.
     ///
     /// # Cancel safety
     ///
@@ -190,34 +202,37 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Removes the attempt with exactly this token, because no work was done. A repeated request is
-    /// handled again. Returns [`WriteResult::Superseded`] if the `Entry` is a record, has another
-    /// token or is missing.
+    /// Removes the in-progress record with this id, if it was stored with exactly this token.
+    ///
+    /// The layer calls this if the request did no work, so that a retry runs the handler. If the
+    /// `Entry` is missing, is a completed record or has another token, change nothing and return
+    /// [`WriteResult::Superseded`].
     ///
     /// The layer may call this method while the [`begin`](Self::begin) with the same token has not
-    /// returned yet. That `begin` may have stored the attempt, and only its reply may be lost.
+    /// returned yet. It does so if `begin` hangs, because the `Attempt` may have been stored, and
+    /// only the reply may be lost.
     ///
     /// # Errors
     ///
-    /// An error of the store. If the lock has a token, the layer tries again for up to two minutes.
-    /// While the attempt is stored, the request counts as interrupted.
+    /// An error of the store. If the lock has a fencing token, the layer retries the call for up to
+    /// two minutes. As long as the `Attempt` stays in the store, the request counts as interrupted.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the attempt may or may not be removed.
+    /// If the future is dropped, the `Attempt` may or may not be removed.
     fn abort(
         &self,
         id: &RecordId,
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Returns up to `limit` attempts that have not expired, the oldest first. This includes the
-    /// attempts of requests that are still running.
+    /// Returns up to `limit` unexpired in-progress records, ordered by [`Attempt::started_at`],
+    /// oldest first. This includes the records of requests that are still running.
     ///
-    /// An attempt whose start is in the year 9999 is not a request. It is a
-    /// [second record](crate::IdempotencyLayer#second-records) by which a retry finds its
-    /// first request. Return it like any other attempt; [`Recovery`](crate::idempotency::Recovery) filters it
-    /// out.
+    /// An `Attempt` whose `started_at` is the end of the year 9999 is not a request. It is a
+    /// [second record](crate::IdempotencyLayer#second-records), which only points to the record of
+    /// a request. Return it like any other `Attempt`; [`Recovery`](crate::idempotency::Recovery)
+    /// filters it out.
     ///
     /// # Errors
     ///
@@ -231,15 +246,18 @@ pub trait RecordStore: Send + Sync + 'static {
         limit: usize,
     ) -> impl Future<Output = Result<Vec<(RecordId, Attempt)>, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Receives the key prefix of the locks from each new layer. By default, it does nothing.
+    /// Tells the store the key prefix of the locks. Each new layer or `Once` calls this, and
+    /// `RedisRecords` uses the prefix for its own keys. The default implementation does nothing.
     ///
     /// **A store that wraps another store has to forward this call.** Otherwise `RedisRecords` may
     /// get no prefix, and then shares its records with other services on the same server.
     fn inherit_key_prefix(&self, _prefix: &[u8]) {}
 
-    /// Returns the queue in which new requests wait while the store is busy. By default there is
-    /// none, so the store gets the lookups of all requests at once, and may finish none of them
-    /// under [overload](crate::guide::overload).
+    /// Returns the queue in which new requests wait while the store is busy.
+    ///
+    /// The default implementation returns `None`. The store then gets the lookups of all requests
+    /// at once, and under [overload](crate::guide::overload) it may become so slow that no request
+    /// completes.
     ///
     /// A store that wraps another store should forward this call.
     fn admission(&self) -> Option<&Admission> {
@@ -247,11 +265,11 @@ pub trait RecordStore: Send + Sync + 'static {
     }
 }
 
-/// What a [`RecordStore`] has for one id.
+/// The value that a [`RecordStore`] keeps under one id: a completed or an in-progress record.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Entry {
-    /// The request was handled.
+    /// The request has completed, and this is its stored response.
     Finished(Record),
     /// The request is being handled, or it was interrupted and its outcome is unknown.
     Unfinished(Attempt),
@@ -272,30 +290,36 @@ impl Entry {
     }
 }
 
-/// A request that has begun and has no stored response.
+/// An in-progress record: it shows that a request has begun, and that no response is stored yet.
+///
+/// The request is either still running, or it was interrupted and its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Attempt {
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The time at which the request began, in seconds since the Unix epoch. If the request was
-    /// repeated, this is the time of the first attempt whose outcome is unknown.
+    /// The time at which the request began, in seconds since the Unix epoch. If retries have run
+    /// the handler again, this remains the start of the first run whose outcome is unknown.
     pub started_at: u64,
-    /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if
-    /// the process or the store that wrote the attempt does not keep this time.
-    /// [`Recovery::lock`](crate::idempotency::Recovery::lock) then fills this field with an upper bound: the
-    /// latest time at which the attempt can have begun. After a run of [`Once`](crate::Once) has been
-    /// interrupted, this is the time at which that run ended.
+    /// The time at which the latest run of the handler began, in seconds since the Unix epoch.
+    ///
+    /// It is `None` if the process that wrote the record, or the store, does not keep this time.
+    /// [`Recovery::lock`](crate::idempotency::Recovery::lock) then fills the field with an upper
+    /// bound: the latest time at which that run can have begun.
+    ///
+    /// For an interrupted run of [`Once`](crate::Once), this is the time at which the run ended.
     pub latest_at: Option<u64>,
     /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
     /// [clamp it](RecordStore#large-expiries).
     pub expires_at: u64,
-    /// What the attempt belongs to, for an operator. A store may ignore this field.
+    /// A text that tells an operator which work this record belongs to. A store may ignore this
+    /// field.
     pub label: Label,
 }
 
 impl Attempt {
-    /// Creates an attempt without [`latest_at`](Self::latest_at), and with an empty label.
+    /// Creates an in-progress record without [`latest_at`](Self::latest_at), and with an empty
+    /// label.
     #[must_use]
     pub fn new(fingerprint: Fingerprint, started_at: u64, expires_at: u64) -> Self {
         Self { fingerprint, started_at, latest_at: None, expires_at, label: Label::default() }
@@ -313,17 +337,21 @@ impl Attempt {
         Self { label, ..self }
     }
 
-    /// If this attempt is only a [second record](crate::IdempotencyLayer#second-records) of a
-    /// request, returns the id of that request. Otherwise returns `None`. A second record only
-    /// leads a retry to its first request, so it needs no recovery.
+    /// Returns the id of the request that this record points to, if it is an alias. Returns `None`
+    /// for an ordinary in-progress record.
+    ///
+    /// An alias is a [second record](crate::IdempotencyLayer#second-records) of a request, stored
+    /// under another id so that a retry finds the original request. It stands for no work of its
+    /// own, so it needs no recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
-        // The end of the year 9999. Stores list the oldest attempts first, so aliases come last.
+        // An alias is marked by this start time, the end of the year 9999. Stores list the oldest
+        // in-progress records first, so aliases come last.
         const ALIAS_START: u64 = 253_402_300_799;
         (self.started_at == ALIAS_START).then(|| RecordId::from_alias(self.fingerprint))
     }
 
-    /// Returns the time since the latest attempt began, in whole seconds. Without
+    /// Returns the time since the latest run of the handler began, in whole seconds. Without
     /// [`latest_at`](Self::latest_at), the exact time is unknown, so this method returns a lower
     /// bound, which may be zero.
     ///
@@ -342,11 +370,11 @@ impl Attempt {
         Duration::from_secs(unix_now().saturating_sub(self.idle_since()))
     }
 
-    /// Returns the Unix time at which the latest attempt began, or an upper bound for it if
+    /// Returns the Unix time at which the latest run began, or an upper bound for that time if
     /// `latest_at` is not stored.
     pub(crate) fn idle_since(&self) -> u64 {
-        // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so
-        // no attempt began later than `by_expiry`.
+        // Each run sets the expiry at least `KEEP_UNFINISHED` after its own start, in all versions
+        // of this crate. So no run began later than `by_expiry`.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
         let bound = by_expiry.min(unix_now());
         self.latest_at.unwrap_or(bound).max(self.started_at)
@@ -363,17 +391,19 @@ impl fmt::Debug for Attempt {
     }
 }
 
-/// What [`RecordStore::begin`] does if the store already has an attempt with the same id that has
-/// not expired.
+/// What [`RecordStore::begin`] does if the store already has an unexpired [`Attempt`] with the same
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Existing {
-    /// Keep the stored attempt. The new request found no attempt a moment ago, so a second holder
-    /// of the same lock has just stored this attempt. That can happen after a failover with
-    /// [`Safety::Plain`](redlock_core::config::Safety::Plain).
+    /// Keep the stored `Attempt`, and return [`WriteResult::Superseded`].
+    ///
+    /// The layer passes this if its lookup a moment ago found no entry. An `Attempt` that exists
+    /// now was therefore written by a second holder of the same lock. That can happen after a
+    /// failover with [`Safety::Plain`](redlock_core::config::Safety::Plain).
     Keep,
-    /// Replace the stored attempt, unless its token is larger. The new request is a retry of that
-    /// attempt.
+    /// Replace the stored `Attempt`, unless its fencing token is larger than the token of the
+    /// write. The layer passes this for the retry of an interrupted request.
     Replace,
 }
 
@@ -383,8 +413,8 @@ pub enum Existing {
 pub enum WriteResult {
     /// The store has changed or removed the `Entry`.
     Stored,
-    /// The store has changed nothing, because another request with this id has finished, has a
-    /// later lock, or holds the same lock at the same time.
+    /// The store has changed nothing, because another request with this id has already stored its
+    /// response, has written under a later lock, or holds the same lock at the same time.
     Superseded,
 }
 
@@ -392,7 +422,7 @@ pub enum WriteResult {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Begun {
-    /// The store had no `Entry`, or an expired one, and has stored the attempt.
+    /// The store had no `Entry`, or an expired one, and has stored the [`Attempt`].
     Stored,
     /// The store has this `Entry`, and has changed nothing.
     Found(Entry),
@@ -422,7 +452,8 @@ pub(super) fn is_refused(error: &BoxError) -> bool {
     checks.iter().any(|is_refused| is_refused(error))
 }
 
-/// Prepares a store for the records that are written under the locks of `redlock`.
+/// Prepares a store for use with the locks of `redlock`: passes it their key prefix, and warns if
+/// the records are in memory although the locks are on real servers.
 pub(crate) fn attach<T: RecordStore>(store: &T, redlock: &Redlock) {
     store.inherit_key_prefix(redlock.config().key_prefix());
     if redlock.config().groups().any(|(_, servers)| !servers.is_empty()) {

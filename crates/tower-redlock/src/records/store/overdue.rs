@@ -1,4 +1,5 @@
-//! Counts the requests that have been unfinished for so long that somebody has to settle them.
+//! Counts *overdue* requests: those whose record has been in progress for more than [`MIN_AGE`], so
+//! that somebody has to reconcile them. The count is published as a gauge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -17,11 +18,11 @@ use crate::metric::emit;
 use crate::records::id::RecordId;
 use crate::store_call::in_time;
 
-/// The age at which an unfinished request counts as overdue. By then, its handler has usually ended
+/// The age at which an in-progress record counts as overdue. By then, its handler has usually ended
 /// and its client has retried.
 const MIN_AGE: Duration = Duration::from_mins(15);
 
-/// The maximum number of unfinished requests that one count reads from a store, oldest first.
+/// The maximum number of in-progress records that one count reads from a store, oldest first.
 const LIMIT: usize = 10_000;
 
 /// The overdue requests of each store in this process. The map keeps their ids, so that a request
@@ -67,9 +68,11 @@ impl FirstCount {
 struct StoreKey(u64);
 
 impl Overdue {
-    /// Starts a task that counts the overdue requests, once a minute. The first count starts at
-    /// once. Only a lookup in the store calls this method, so a process that gets no request after
-    /// its first minute would otherwise never count.
+    /// Starts a background task that counts the overdue requests, at most once a minute.
+    ///
+    /// The first count starts at once instead of after a minute. This method is called only by
+    /// lookups in the store, so otherwise a process that gets no request after its first minute
+    /// would never count.
     pub(crate) fn count_if_due(&self, store: &(impl RecordStore + Clone)) {
         let mut schedule = self.schedule.lock();
         if self.first.lock().is_due() {
@@ -105,6 +108,8 @@ impl Overdue {
 }
 
 impl StoreKey {
+    /// Replaces the overdue requests of this store, sets the gauge to the total of all stores, and
+    /// warns if that total has grown.
     fn publish(&self, overdue: Vec<RecordId>) {
         let count = |stores: &BTreeMap<_, Vec<_>>| {
             stores.values().flatten().collect::<BTreeSet<&RecordId>>().len()

@@ -1,5 +1,5 @@
-//! Lists of unfinished requests for background tasks and the CLI, which have to continue even if a
-//! record is damaged.
+//! Lists of in-progress records for background tasks and the CLI. These callers have to continue
+//! even if a record is *damaged*, which means that it exists but can't be decoded.
 
 use std::error::Error;
 use std::fmt;
@@ -9,15 +9,15 @@ use crate::BoxError;
 use crate::cause::{Escaped, root_cause};
 use crate::records::id::RecordId;
 
-/// The unfinished requests whose records can be read.
+/// The in-progress records of a store that could be decoded, and a summary of the damaged ones.
 #[derive(Clone, Default)]
 pub(crate) struct Readable {
-    /// The unfinished requests, oldest first.
+    /// The in-progress records, oldest first.
     pub(crate) attempts: Vec<(RecordId, Attempt)>,
     pub(crate) damage: Option<Damage>,
 }
 
-/// The damaged records that were left out of a list of unfinished requests.
+/// A summary of the damaged records that were left out of a list of in-progress records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
     records: usize,
@@ -26,9 +26,12 @@ pub(crate) struct Damage {
 }
 
 impl Readable {
-    /// Converts the result of `RecordStore::unfinished`. If a record is damaged, that result is an
-    /// error, which carries the list of the readable requests. This function takes the list from
-    /// the error, so it also works if the application has wrapped the store in a custom type.
+    /// Converts the result of `RecordStore::unfinished`.
+    ///
+    /// If a record is damaged, `unfinished` returns a [`DamagedRecord`] error, which carries the
+    /// records that could be decoded. This function takes them out of the error. Passing them in
+    /// the error needs no extra trait method, so it also works if the application has wrapped the
+    /// store in a custom type.
     pub(crate) fn of(listed: Result<Vec<(RecordId, Attempt)>, BoxError>) -> Result<Self, BoxError> {
         if let Err(error) = &listed
             && let Some(damaged) = root_cause(error).downcast_ref::<DamagedRecord>()
@@ -39,8 +42,8 @@ impl Readable {
         listed.map(|attempts| Self { attempts, damage: None })
     }
 
-    /// Returns whether the list is as long as `limit`, so that the store may have more requests.
-    /// Damaged records count for the limit too.
+    /// Returns true if the list has at least `limit` records, damaged ones included. The store may
+    /// then have more records than it has listed.
     pub(crate) fn has_reached(&self, limit: usize) -> bool {
         self.attempts.len() + self.damage.as_ref().map_or(0, |damage| damage.records) >= limit
     }
@@ -57,20 +60,20 @@ impl Damage {
     }
 }
 
-/// The unfinished requests and the damaged records of a store. The `redlock` CLI uses this type
-/// to show an operator everything that can be read.
+/// The in-progress records and the damaged records of a store. The `redlock` CLI uses this type to
+/// show an operator everything that can be read.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Listing {
-    /// The unfinished requests, the oldest first.
+    /// The in-progress records, oldest first.
     pub attempts: Vec<(RecordId, Attempt)>,
     /// The records that can't be read.
     pub damaged: Vec<DamagedRecord>,
 }
 
 impl Listing {
-    /// Returns the attempts, or an error if any record is damaged, because that record may be an
-    /// unfinished request too.
+    /// Returns the in-progress records. Fails if any record is damaged, because the damaged record
+    /// may be in progress too, and the list would then be incomplete.
     pub(super) fn complete(self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let Self { attempts, damaged } = self;
         let records = damaged.len();
@@ -88,7 +91,7 @@ pub struct DamagedRecord {
     pub id: String,
     /// The error message, with the record's id, what is wrong, and how to repair it.
     message: String,
-    /// The requests that could be read, if this error comes from listing the unfinished requests.
+    /// If this error comes from `RecordStore::unfinished`, the records that could be decoded.
     rest: Option<Box<Readable>>,
 }
 

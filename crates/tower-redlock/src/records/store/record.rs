@@ -24,7 +24,7 @@ static NOT_REPLAYED: [HeaderName; 9] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// The stored response of a request that was handled.
+/// A completed record: the stored response of a request, which is replayed to its retries.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Record {
@@ -34,8 +34,9 @@ pub struct Record {
     pub status: StatusCode,
     /// The headers of the response, except credentials and headers that belong to a connection.
     pub headers: HeaderMap,
-    /// The body of the response. `None` if the body was too large, too slow or failed. Duplicates
-    /// then get a 410, or the status with an empty body if they are HTTP webhooks.
+    /// The body of the response, or `None` if it was not stored because it was too large, arrived
+    /// too slowly or ended with an error. A retry then gets a 410. The retry of an HTTP webhook
+    /// gets the stored status with an empty body instead.
     pub body: Option<Bytes>,
     /// The trailers of the response.
     pub trailers: HeaderMap,
@@ -45,7 +46,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Creates a record. Headers that belong to a connection are removed.
+    /// Creates a record. Headers that describe a single connection or message, such as
+    /// `Connection`, `Content-Length` and `Date`, are removed.
     #[must_use]
     pub fn new(
         fingerprint: Fingerprint,
@@ -71,8 +73,9 @@ impl Record {
         self.expires_at <= unix_now()
     }
 
-    /// Returns whether this record, as read from a store, equals `other`. Expiries are capped at
-    /// `i64::MAX` first, as a SQL store caps them.
+    /// Returns whether this record, as read from a store, equals `other`. Both expiries are capped
+    /// at `i64::MAX` for the comparison, because a SQL store caps the expiry when it writes a
+    /// record.
     pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         let expires_at = |record: &Self| i64::try_from(record.expires_at).unwrap_or(i64::MAX);
         self.fingerprint == other.fingerprint
@@ -83,8 +86,8 @@ impl Record {
             && expires_at(self) == expires_at(other)
     }
 
-    /// Copies the body and the headers. They may be slices of a connection's buffer, and keeping
-    /// such a slice would keep the whole buffer alive.
+    /// Copies the body and the header values into allocations of their own. They may be slices of a
+    /// connection's buffer, and keeping such a slice would keep the whole buffer alive.
     pub(crate) fn compact(mut self) -> Self {
         self.body = self.body.map(|body| Bytes::copy_from_slice(&body));
         for value in self.headers.values_mut().chain(self.trailers.values_mut()) {
