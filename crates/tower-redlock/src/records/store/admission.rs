@@ -72,8 +72,9 @@ const SMALL_BODY: usize = 16 << 10;
 ///   any lookup has succeeded in that time. If none has, the request gets its 503 without waiting
 ///   for the full 15 seconds.
 /// - Waiting requests keep their bodies in memory. While those bodies exceed 256 MiB together, the
-///   queue accepts only requests with a body of up to 16 KiB. A larger request that would have to wait
-///   gets the 503 at once. So a burst of uploads can't keep ordinary payments out.
+///   queue accepts only requests with a body of up to 16 KiB. A larger request that would have to
+///   wait gets the 503 at once. So a burst of uploads can't keep small requests, such as payments,
+///   out of the queue.
 pub struct Admission {
     max_lookups: usize,
     queue: Mutex<Queue>,

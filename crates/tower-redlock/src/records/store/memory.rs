@@ -103,8 +103,8 @@ impl MemoryRecords {
     /// Limits the total size of the records in bytes, counting 512 bytes of overhead for each
     /// record. The minimum is 512. Default: 64 MiB.
     ///
-    /// If a single response exceeds the whole limit, only its status is stored. A retry then gets a
-    /// 410. The retry of an HTTP webhook gets the stored status instead.
+    /// If a single response exceeds the whole limit, only its status is stored, and retries of the
+    /// request get a 410. The retry of an HTTP webhook gets the stored status instead.
     #[must_use]
     pub fn max_bytes(self, bytes: usize) -> Self {
         // The upper bound keeps the sum of the records' sizes from overflowing, even after each

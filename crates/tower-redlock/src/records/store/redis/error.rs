@@ -8,13 +8,14 @@ use redlock_core::status::CauseKind;
 
 use crate::BoxError;
 
-/// Names the procedure and not the setting, because a server that restarts with only that setting
+/// The message for a server without an append-only file. It points to the steps in the guide
+/// instead of naming `appendonly yes`, because a server that is simply restarted with that setting
 /// loses its data.
 pub(super) const NO_FILE: &str = "the Redis of `RedisRecords` reports no append-only file, so a \
     crash may lose records, and their requests would be handled again: turn the file on only by \
     the steps of \"Persistence\" in the guide `servers` of redlock-core";
 
-/// A call that has failed.
+/// The error of a call to Redis.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     pub(super) kind: Kind,
@@ -23,7 +24,7 @@ pub(super) struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The call was refused or was never sent, so nothing was written.
+    /// The server has rejected the call, or the call was never sent, so nothing was written.
     Refused,
     /// Nothing was written, because this server is not the primary for the records. A new
     /// connection may reach the right one.
@@ -152,7 +153,8 @@ impl fmt::Display for Failure {
 
 impl Error for Failure {}
 
-/// Returns whether this is an error of Redis after which the entry is certainly unchanged.
+/// Returns true if `error` comes from the Redis store, and proves that the call has written
+/// nothing.
 pub(crate) fn is_refused(error: &BoxError) -> bool {
     let kind = error.downcast_ref::<Failure>().map(|failure| failure.kind);
     matches!(kind, Some(Kind::Refused | Kind::WrongServer))

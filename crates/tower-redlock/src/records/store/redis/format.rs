@@ -1,5 +1,5 @@
-//! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records)
-//! describes them.
+//! The Redis keys of a store, and the fields of an entry. The API docs of
+//! [`RedisRecords`](super::RedisRecords#stored-format) describe this format.
 
 use core::fmt::NumBuffer;
 use std::borrow::Cow;
@@ -55,14 +55,14 @@ pub(super) struct Keys {
     prefix: String,
     /// The key of the sorted set that indexes all entries by their expiry.
     pub(super) expiry: String,
-    /// The key of the sorted set that indexes the attempts by their start.
+    /// The key of the sorted set that indexes the in-progress records by their start time.
     pub(super) unfinished: String,
 }
 
 impl Keys {
     /// Appends `{redlock}:records:` to the prefix. Unless the prefix has its own hash tag,
-    /// `{redlock}` keeps all records in one cluster slot. Lock keys may not contain `{redlock}`, so
-    /// they never collide with records.
+    /// `{redlock}` keeps all records in one hash slot of a cluster. Lock keys may not contain
+    /// `{redlock}`, so they never collide with records.
     pub(super) fn new(prefix: &str) -> Self {
         let prefix = format!("{prefix}{{redlock}}:records:");
         let expiry = format!("{prefix}expiry");
@@ -98,8 +98,9 @@ pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool
 }
 
 /// Returns the values of the fields `state`, `token`, `expires_at`, `fingerprint`, `started_at`,
-/// `status`, `headers`, `trailers` and `body`. `records.lua` relies on this order, and adds the names
-/// and the `version`. Unused fields are written as empty, so that one `HSET` replaces the whole entry.
+/// `status`, `headers`, `trailers` and `body`. `records.lua` relies on this order, and adds the
+/// field names and the `version`. Unused fields are written as empty strings, so that one `HSET`
+/// replaces the whole entry.
 pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> [Argument<'_>; 9] {
     let empty = Argument::default;
     match entry {
@@ -112,8 +113,9 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> [Arg
             empty(),
             attempt.label.encode().into(),
             empty(),
-            // An attempt stores `latest_at` in the `body` field. Stored attempts have it there, and
-            // the other processes of a rolling deployment read and replace it there.
+            // An in-progress record has no body, and stores `latest_at` in the `body` field. It
+            // can't move to a field of its own: existing records have it in `body`, and during a
+            // rolling deployment older processes read and overwrite it there.
             attempt.latest_at.map(number).unwrap_or_default(),
         ],
         Entry::Finished(record) => [
@@ -130,8 +132,8 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> [Arg
     }
 }
 
-/// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, its
-/// request would be handled again.
+/// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, a retry
+/// would run the handler again.
 pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, DamagedRecord> {
     if fields.is_empty() {
         return Ok(None);

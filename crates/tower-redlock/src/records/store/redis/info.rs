@@ -39,8 +39,8 @@ impl Info {
     /// But `connect` can't run that script, because the key prefix is still unknown, so it calls
     /// this method instead.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        // A replica is acceptable as the first node of a cluster, because it redirects the store to
-        // its primary.
+        // In a cluster, a replica is acceptable here. It is only the first cluster node that the
+        // store contacts, and redirects the store to the primary that has the records.
         if self.field("role") == Some("slave") && !self.is_cluster() {
             return Err(Failure::replica());
         }
@@ -56,8 +56,9 @@ impl Info {
 
     /// Fails if an append-only file is required, and the server says that it has none.
     pub(super) fn check_persistence(&self, persistence: Persistence) -> Result<(), Failure> {
-        // Redis reports `aof_enabled:0` while it loads that very file. It runs no script meanwhile,
-        // so `records.lua` needs no such exception.
+        // While Redis loads its append-only file at startup, it reports `aof_enabled:0`, so ignore
+        // the field during that time. `records.lua` needs no such exception, because Redis runs no
+        // scripts while it is loading.
         let is_loading = self.field("loading") == Some("1");
         let has_no_file = self.field("aof_enabled") == Some("0") && !is_loading;
         if persistence == Persistence::Required && has_no_file {
@@ -66,7 +67,7 @@ impl Info {
         Ok(())
     }
 
-    /// Warns about each setting that the store needs and can't check.
+    /// Warns about each setting that the store needs to check, but that the server does not report.
     pub(super) fn warn(&self, persistence: Persistence) {
         if self.hides_policy() {
             tracing::warn!("{UNKNOWN_POLICY}");

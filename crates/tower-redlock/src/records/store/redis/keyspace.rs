@@ -1,4 +1,4 @@
-//! The records under one key prefix, and the calls of `records.lua` on their server.
+//! Runs `records.lua` for a *keyspace*: the records under one key prefix on one server.
 
 use core::fmt::NumBuffer;
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ static SCRIPT_SHA: LazyLock<String> =
 /// which costs more than the rest of a call.
 const CHECK_AGE: Duration = Duration::from_secs(1);
 
-/// The key prefix of locks in a cluster, unless another one is set.
+/// The default key prefix of locks in a Redis Cluster.
 const CLUSTER_PREFIX: &str = "{locks}:";
 
 /// The time limit for the `SCAN` in `other_prefixes`.
@@ -43,17 +43,20 @@ const SHORT_SEARCH: Duration = Duration::from_millis(200);
 
 type ScriptResult = Result<Option<(PipelineId, Reply)>, CallError>;
 
-/// A boxed future that is also `Sync`, as the public futures that contain it have to be.
+/// A boxed future that is also `Sync`. The futures of the public API have to be `Sync`, so the
+/// futures that they contain must be too.
 pub(super) type SyncFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
 /// One operation of `records.lua`.
 pub(super) struct Call<'a> {
     pub(super) operation: &'static str,
-    /// The keys of the entries. The script also gets those of the two indexes.
+    /// The Redis keys of the entries that the operation accesses. `Keyspace::evaluate` adds the
+    /// keys of the two indexes, `expiry` and `unfinished`.
     pub(super) entries: Vec<String>,
     pub(super) arguments: Vec<Argument<'a>>,
-    /// Whether a handler may run as a result of this call. If so, the script first checks that the
-    /// server is a primary, does not evict records, and has the required persistence.
+    /// True if a handler may run as a result of this call. The script then first checks the
+    /// server's settings: the server must be a primary, must not evict records, and must have the
+    /// required persistence.
     pub(super) admits: bool,
 }
 
@@ -82,6 +85,7 @@ pub(super) struct Keyspace {
     persistence: Persistence,
     /// The latest successful check of the server's settings. Any failed call clears this field.
     passed: Mutex<Option<Passed>>,
+    /// True if `inspect` is running or has succeeded, so that its warnings are logged only once.
     is_inspected: AtomicBool,
     /// Makes sure that the warnings about the server's settings are logged only once. All keyspaces
     /// of a store share this `Once`, because they use the same server.
@@ -119,16 +123,19 @@ impl Keyspace {
         }
     }
 
-    /// Fails if the server answers, and lacks a required append-only file. A server that does not
-    /// answer is checked by the script, before the first handler runs.
+    /// Fails if an append-only file is required, and the server reports that it has none. Succeeds
+    /// if the server does not answer, because the script makes the same check before the first
+    /// handler runs.
     ///
-    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    /// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+    /// would be compiled in the application's crate.
     pub(super) fn check_persistence(&self) -> SyncFuture<'_, io::Result<()>> {
         Box::pin(async {
             if self.persistence == Persistence::NotRequired {
                 return Ok(());
             }
-            // The prefix may still change, so the connection of this check is not kept.
+            // Use a temporary connection. If the store gets another prefix later, this keyspace is
+            // not used any more, and its own connection would stay open for nothing.
             let keyspace = self.with_prefix(&self.prefix, self.prefix_source);
             let Ok(Ok(info)) = timeout(STORE_WAIT, keyspace.read_info()).await else {
                 return Ok(());
@@ -140,9 +147,10 @@ impl Keyspace {
     /// Runs an operation of the script, and does not repeat it after a failure. The first success
     /// also logs any warnings about the server and the key prefix.
     ///
-    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    /// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+    /// would be compiled in the application's crate.
     pub(super) fn run<'a>(&'a self, call: &'a Call<'_>) -> SyncFuture<'a, Result<Reply, Failure>> {
-        // The box also keeps this large future out of the future of each request.
+        // Boxing also keeps this large future from increasing the size of each request's future.
         Box::pin(async {
             let reply = self.check_and_evaluate(call).await.inspect_err(|_| self.distrust())?;
             if !self.is_inspected.swap(true, Ordering::Relaxed) && self.inspect().await.is_err() {
@@ -152,8 +160,8 @@ impl Keyspace {
         })
     }
 
-    /// Runs a call that changes no entry. Repeats it once if the connection was closed or has
-    /// reached the wrong server.
+    /// Runs a read-only call. Repeats it once if the connection was closed, or led to a server that
+    /// is not the primary for the records.
     pub(super) async fn read(&self, call: &Call<'_>) -> Result<Reply, Failure> {
         match self.run(call).await {
             Err(Failure { kind: Kind::Disconnected | Kind::WrongServer, .. }) => {
@@ -166,9 +174,10 @@ impl Keyspace {
     /// Reads an entry with a plain `HGETALL`, which is cheaper than the script but does not check
     /// the server's settings.
     ///
-    /// Returns `None` if the server's settings have not passed their check yet, or a call has
-    /// failed since. `peek` then uses the script, which checks the settings. So if the server is
-    /// unsafe for records, the request is refused before the request takes its lock.
+    /// Returns `None` if the command fails, if the server's settings have not passed their check
+    /// yet, or if a call has failed since that check. `peek` then falls back to the script, which
+    /// checks the settings. So if the server is unsafe for records, a request is rejected before it
+    /// takes its lock.
     pub(super) async fn read_unchecked(&self, id: &RecordId) -> Option<Reply> {
         self.passed.lock().as_ref()?;
         let key = self.keys.entry(id);
@@ -177,6 +186,7 @@ impl Keyspace {
         answer.inspect_err(|_| self.distrust()).ok()?.map(|(_, reply)| reply)
     }
 
+    /// Forgets the last successful check of the server's settings, so that the check is repeated.
     fn distrust(&self) {
         *self.passed.lock() = None;
     }
@@ -238,6 +248,10 @@ impl Keyspace {
         Ok(reply)
     }
 
+    /// Sends the script with `EVALSHA`, or with `EVAL` if the server has not cached it.
+    ///
+    /// The top of `records.lua` explains `settings`. If `only` is set and that connection has been
+    /// replaced, nothing is sent, and the result is `Ok(None)`.
     async fn evaluate(
         &self,
         call: &Call<'_>,
@@ -273,7 +287,8 @@ impl Keyspace {
         Failure::of(error, self.connection.has_pool())
     }
 
-    /// Reads the settings of the server, and warns once if it may lose records.
+    /// Reads the server's settings with `INFO`. Warns once if the server does not report a setting
+    /// that the store needs to check.
     pub(super) async fn read_info(&self) -> Result<Info, Failure> {
         Ok(self.read_info_and_pipeline().await?.1)
     }
@@ -297,8 +312,8 @@ impl Keyspace {
         Ok((pipeline, info))
     }
 
-    /// Warns if the server may lose records, if the store has no key prefix, or if there are
-    /// records under the prefix that the service probably had before.
+    /// Warns if the server hides a setting that the store needs to check, if the store has no key
+    /// prefix, or if there are records under the prefix that the service probably used before.
     async fn inspect(&self) -> Result<(), Failure> {
         let info = self.read_info().await?;
         match (self.prefix_source, self.previous_prefix()) {
@@ -309,8 +324,8 @@ impl Keyspace {
                      far"
                 );
             }
-            // A cluster is not searched, because the previous prefix hashes to another slot, which
-            // this node may not own.
+            // A cluster is not searched, because the previous prefix belongs to another hash slot,
+            // which this cluster node may not own.
             (PrefixSource::Locks, Some(previous)) if !info.is_cluster() => {
                 let index = Keys::new(&previous).expiry;
                 let after_now = format!("({}", unix_now());
@@ -334,9 +349,12 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Returns the other prefixes under which a short search finds records. In a cluster, it
-    /// searches only the node of this prefix. An error ends the search, because the user may lack
-    /// the permission for `SCAN`.
+    /// Scans the server for up to [`LONG_SEARCH`], and returns the other key prefixes that have
+    /// records.
+    ///
+    /// In a cluster, only the cluster node that owns this keyspace is scanned. An error ends the
+    /// search and is not reported, because the Redis user may simply lack the permission for
+    /// `SCAN`.
     pub(super) async fn other_prefixes(&self) -> BTreeSet<String> {
         let call = async |words: &[&str]| {
             self.connection.call(words.iter().map(|word| Vec::from(*word)).collect()).await.ok()

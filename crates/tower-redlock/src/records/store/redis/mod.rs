@@ -1,8 +1,8 @@
 //! The store in Redis or Valkey.
 //!
-//! `records.lua` has the operations, and `keyspace` runs them through the client of the core.
-//! `format` has the stored format, `reply` and `info` read the answers of the server, and `error`
-//! has the messages.
+//! The script `records.lua` implements the operations, and `keyspace` runs it through the Redis
+//! client of `redlock-core`. `format` encodes and decodes the stored entries, `reply` and `info`
+//! parse the replies of the server, and `error` defines the errors.
 
 mod error;
 mod format;
@@ -45,7 +45,8 @@ use crate::records::id::RecordId;
 /// Redis while it runs.
 const PAGE: usize = 250;
 
-/// The pause after each page of a cleanup, as a multiple of the time that the page took.
+/// The pause after deleting a page of expired records, as a multiple of the time that the deletion
+/// took. With a factor of 3, the cleanup is active for at most a quarter of the time.
 const PAUSE_FACTOR: u32 = 3;
 
 /// The maximum number of concurrent lookups of new requests. The connection allows twice as many
@@ -54,8 +55,8 @@ const MAX_LOOKUPS: usize = 512;
 
 /// A store of records in Redis or Valkey.
 ///
-/// **Records are only as durable as this Redis:** if it loses a record in a restart or a failover,
-/// a retry of that request is handled again.
+/// **Records are only as durable as this Redis server.** If it loses a record in a restart or a
+/// failover, a retry of that request runs the handler again.
 ///
 /// ```no_run
 /// # async fn records() -> Result<(), Box<dyn std::error::Error>> {
@@ -67,26 +68,28 @@ const MAX_LOOKUPS: usize = 512;
 /// # Ok(()) }
 /// ```
 ///
-/// The guide to [records in Redis](crate::guide::redis_records) has what the server needs, the
-/// permissions, and the behavior in failovers and clusters.
+/// The guide to [records in Redis](crate::guide::redis_records) describes the required server
+/// settings and permissions, and the behavior in failovers and clusters.
 ///
 /// # Connections that fail or stall
 ///
-/// If the store can't open a new connection, as while the resolver is down, it logs a warning, keeps
-/// the old one, and tries again after a second. A request waits at most two seconds for each
-/// attempt. During this time, the store can miss a failover.
+/// All requests share one connection, which the store replaces when necessary to follow a failover.
+/// If it can't open the new connection, for example because DNS is down, it logs a warning, keeps
+/// using the old connection, and tries again after a second. A request waits at most two seconds
+/// for each try to connect. Until a new connection works, the store can miss a failover.
 ///
-/// A connection that has owed a reply for four seconds is never used again, because such a stall may
-/// have caused a failover. Requests then get a 503 until a new connection works. After a shorter stall,
-/// the store may stay on the old primary [until it notices the
-/// failover](crate::guide::redis_records#when-the-store-leaves-the-old-primary).
+/// If the server leaves a command unanswered for four seconds, the store never uses that connection
+/// again, because such a stall may have caused a failover. Requests then get a 503 until a new
+/// connection works. After a shorter stall, the store may stay on the old primary [until it notices
+/// the failover](crate::guide::redis_records#when-the-store-leaves-the-old-primary).
 ///
-/// On a pool or behind a proxy, the attempt of a refused request can still arrive late. That request
-/// then looks interrupted, although it never ran.
+/// With a pool or behind a proxy, the write of an in-progress record can still reach the server
+/// after the request has been rejected with a 503. That request then looks interrupted, although
+/// its handler never ran.
 ///
 /// # Stored format
 ///
-/// This is version 1. Each key begins with the [key
+/// The tables describe version 1 of the format. Each key begins with the [key
 /// prefix](crate::guide::redis_records#the-key-prefix). An `<id>` is a `RecordId` in 64 lowercase
 /// hexadecimal digits. Numbers are decimal strings, and times are seconds since the Unix epoch.
 ///
@@ -94,23 +97,23 @@ const MAX_LOOKUPS: usize = 512;
 /// |---|---|---|
 /// | `{redlock}:records:<id>` | hash | one record, with the fields below |
 /// | `{redlock}:records:expiry` | sorted set | the ids of all records, with `expires_at` as the score |
-/// | `{redlock}:records:unfinished` | sorted set | the ids of all attempts, with `started_at` as the score |
+/// | `{redlock}:records:unfinished` | sorted set | the ids of all in-progress records, with `started_at` as the score |
 ///
 /// | field | value |
 /// |---|---|
 /// | `version` | `1` |
-/// | `state` | `attempt` for an unfinished request, `response`, or `no-body` for a response whose body was not stored |
+/// | `state` | `attempt` for an in-progress record, `response` for a completed record, or `no-body` for a completed record whose body was not stored |
 /// | `token` | the fencing token of the lock under which the record was written, or `0` if the lock had none |
 /// | `expires_at` | the time from which the record counts as missing |
 /// | `fingerprint` | the 32 bytes of the `Fingerprint` |
-/// | `started_at` | the start of the first attempt; empty for a response |
-/// | `status` | the HTTP status; empty for an attempt |
-/// | `headers`, `trailers` | one line `name: value\r\n` for each value; an attempt has only its `Label`, if any, as the header `redlock-label` |
-/// | `body` | in the `response` state, the bytes of the body; in the `attempt` state, the time of the latest attempt, or empty; otherwise empty |
+/// | `started_at` | the time at which the first run began; empty in a completed record |
+/// | `status` | the HTTP status; empty in an in-progress record |
+/// | `headers`, `trailers` | one line `name: value\r\n` for each value; an in-progress record has only its `Label`, if any, as the header `redlock-label` |
+/// | `body` | in the `response` state, the bytes of the body; in the `attempt` state, the time `Attempt::latest_at`, or empty if that is unknown; otherwise empty |
 ///
-/// The store ignores other fields. `version` and `expires_at` keep their meaning in all later versions.
-/// The store neither reads nor replaces a record of another version. Until such a record expires, the
-/// request that it belongs to gets a 503.
+/// The store ignores other fields. `version` and `expires_at` will keep their meaning in all later
+/// versions of the format. If a record has another `version`, the store neither decodes nor
+/// replaces it, and requests with its id get a 503 until the record expires.
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
     /// The keyspace without a key prefix, which is used until `prefixed` is set.
@@ -126,21 +129,23 @@ pub struct RedisRecords {
 }
 
 impl RedisRecords {
-    /// Creates a store on the server of the locks, with their login, their TLS setup and their key
-    /// prefix.
+    /// Creates a store on the Redis server that `redlock` uses for its locks, with the same
+    /// credentials, TLS settings and key prefix.
     ///
-    /// The service can start while the server is down. This function then waits for at most four
-    /// seconds, and requests get a 503 until the store has reached and checked the server.
+    /// If the server is down, this function still succeeds, after waiting for at most four seconds,
+    /// so that the service can start. Requests get a 503 until the store has reached the server and
+    /// checked its settings.
     ///
-    /// If the locks get another server, database or prefix, this store follows them, and no longer
-    /// finds its earlier records. Before such a change, [give the records their own
-    /// address](crate::guide::redis_records#when-the-locks-move).
+    /// If you later change the server, the database or the key prefix of the locks, the store moves
+    /// with them, and can't find its earlier records. Before such a change, [give the records their
+    /// own address](crate::guide::redis_records#when-the-locks-move).
     ///
     /// # Errors
     ///
     /// - The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose
     ///   the server of the records.
-    /// - [`Persistence::Required`], and the server reports that it has no append-only file.
+    /// - `persistence` is [`Persistence::Required`], and the server reports that it has no
+    ///   append-only file.
     ///
     /// # Cancel safety
     ///
@@ -157,20 +162,25 @@ impl RedisRecords {
         Ok(records)
     }
 
-    /// Creates a store on the server of a pool of `bb8-redis` 0.26. It needs the `bb8-redis`
-    /// feature. As with [`from_redlock`](Self::from_redlock), the server may be down.
+    /// Creates a store on the server that a `bb8-redis` 0.26 pool connects to.
     ///
-    /// The store opens one connection with the settings of the pool: the address, the login, the
-    /// database and TLS. All requests share this connection, which is
-    /// [replaced](crate::guide::redis_records#failovers) every few seconds. The pool does not count
-    /// it, so the store and the handlers never wait for each other.
+    /// This function needs the `bb8-redis` feature. Like [`from_redlock`](Self::from_redlock), it
+    /// succeeds even if the server is down.
+    ///
+    /// The store opens one connection with the settings of the pool: the address, the credentials,
+    /// the database and TLS. All requests share this connection, which is
+    /// [replaced](crate::guide::redis_records#failovers) every few seconds. The connection does not
+    /// count toward the size of the pool, so the store and your handlers never wait for each
+    /// other's connections.
     ///
     /// The `redis` crate leaves `TCP_NODELAY` off by default, which can delay concurrent requests.
-    /// Turn it on with `ConnectionInfo::set_tcp_settings`, or use `connect`, which does that.
+    /// Turn it on with `ConnectionInfo::set_tcp_settings`, or use [`connect`](Self::connect), which
+    /// always sets it.
     ///
     /// # Errors
     ///
-    /// [`Persistence::Required`], and the server reports that it has no append-only file.
+    /// Fails if `persistence` is [`Persistence::Required`], and the server reports that it has no
+    /// append-only file.
     ///
     /// # Cancel safety
     ///
@@ -186,16 +196,19 @@ impl RedisRecords {
         Ok(records)
     }
 
-    /// Connects to a server, and checks its settings. The URL is any that
-    /// [locks take](redlock_core::config::Server), such as `rediss://user:password@host:6379/0`, or
-    /// the URL of Sentinels or of a cluster.
+    /// Creates a store on the server with this URL, after connecting to it and checking its
+    /// settings.
+    ///
+    /// The URL has the same form as that of a [lock server](redlock_core::config::Server), such as
+    /// `rediss://user:password@host:6379/0`. It may also name Sentinels or a cluster.
     ///
     /// # Errors
     ///
     /// - The URL is [invalid](crate::guide::redis_records#the-url).
-    /// - The server can't be reached within four seconds, or refuses the login.
+    /// - The server can't be reached within four seconds, or rejects the credentials.
     /// - The server may evict records, or is a replica outside of a cluster.
-    /// - [`Persistence::Required`], and the server reports that it has no append-only file.
+    /// - `persistence` is [`Persistence::Required`], and the server reports that it has no
+    ///   append-only file.
     ///
     /// # Cancel safety
     ///
@@ -213,21 +226,20 @@ impl RedisRecords {
         Some(records)
     }
 
-    /// Returns the reasons why the store refuses its server or warns about it, as pairs of a short
-    /// name and a message. The list is empty if the server does not answer. This method is for
-    /// `redlock doctor`.
+    /// For `redlock doctor`: returns the reasons why the store rejects its server or warns about
+    /// it, as pairs of a short name and a message. The list is empty if the server does not answer.
     pub(crate) async fn diagnose(&self) -> Vec<(&'static str, String)> {
         self.keyspace().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
     }
 
-    /// For `redlock records`: returns the other key prefixes under which a search of at most 2
-    /// seconds finds records.
+    /// For `redlock records`: searches the server for at most 2 seconds, and returns the key
+    /// prefixes that have records, except for the store's own prefix.
     pub(crate) async fn other_key_prefixes(&self) -> BTreeSet<String> {
         self.keyspace().other_prefixes().await
     }
 
-    /// Like `unfinished`, but continues after a damaged record. Damaged records count for the
-    /// limit. This method is for the `redlock` CLI.
+    /// For the `redlock` CLI: like `unfinished`, but returns damaged records in the list instead of
+    /// failing. They count toward `limit`.
     pub(crate) async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let Listing { mut attempts, mut damaged } = Listing::default();
         let mut last = Vec::new();
@@ -281,14 +293,14 @@ impl RedisRecords {
         self.prefixed.get().unwrap_or(&self.unprefixed)
     }
 
-    /// Puts this string before the name of each key.
+    /// Sets the prefix of all Redis keys of this store.
     ///
-    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix). A
-    /// program that uses the store without a layer and without [`from_redlock`](Self::from_redlock)
-    /// has to set the same prefix here.
+    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix), which
+    /// the store learns from [`from_redlock`](Self::from_redlock) or from the first layer that uses
+    /// it. If your program uses neither, set the prefix of the locks here.
     ///
-    /// After a change of the prefix, the store does not find earlier records, so retries of their
-    /// requests are handled again. The prefix does not choose the server or the database; see
+    /// If you change the prefix, the store does not find earlier records, so retries of those
+    /// requests run the handler again. The prefix does not choose the server or the database; see
     /// [when the locks move](crate::guide::redis_records#when-the-locks-move).
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
@@ -301,9 +313,11 @@ impl RedisRecords {
         Self { prefixed, cleanup, overdue: Arc::default(), ..self }
     }
 
-    /// Leaves expired records in Redis, for example for an audit, until
-    /// [`delete_expired`](Self::delete_expired) is called. Set this in all instances. By default,
-    /// the store deletes them.
+    /// Turns off the automatic deletion of expired records, for example to keep them for an audit.
+    ///
+    /// By default, the store deletes expired records once a minute while it gets requests. With
+    /// this setting, they stay in Redis until you call [`delete_expired`](Self::delete_expired).
+    /// Set it in all instances, because any instance without it deletes the expired records of all.
     #[must_use]
     pub fn keep_expired(self) -> Self {
         Self { cleanup: None, ..self }
@@ -338,7 +352,8 @@ impl RedisRecords {
         }
     }
 
-    /// Returns the number of deleted entries, or `None` if no entry has expired.
+    /// Deletes up to [`PAGE`] expired entries. Returns how many were deleted, or `None` if no entry
+    /// has expired.
     async fn delete_page(&self) -> Result<Option<u64>, BoxError> {
         let ids = self.ids(&self.call("expired_ids", &[], [argument(PAGE)])).await?;
         if ids.is_empty() {
@@ -348,8 +363,8 @@ impl RedisRecords {
         Ok(Some(reply::number(&self.keyspace().run(&delete).await?)?))
     }
 
-    /// Reads record ids from an index. The same call of the script can't also access the entries
-    /// with these ids, because Redis needs all keys of a script call in advance.
+    /// Reads record ids from an index. Accessing the entries with these ids takes a second script
+    /// call, because a script call has to declare all of its keys in advance.
     async fn ids(&self, call: &Call<'_>) -> Result<Vec<RecordId>, BoxError> {
         let ids = reply::strings(self.keyspace().read(call).await?)?;
         Ok(ids.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<_, _>>()?)
@@ -439,10 +454,10 @@ impl RecordStore for RedisRecords {
         let run = async || self.keyspace().run(&begin).await;
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
-            // The first try may have stored the attempt before the connection broke. Repeat the
-            // call only if it has a fencing token, by which the request recognizes its own attempt.
-            // If the second try fails too, return the first error, which says that the outcome is
-            // unknown.
+            // The first try may have stored the `Attempt` before the connection broke, and a second
+            // try would then find it. So repeat the call only with a fencing token, by which the
+            // request can recognize its own `Attempt`. If the second try fails too, return the
+            // first error, which says that the outcome is unknown.
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) if token.is_some() => {
                 (run().await.map_err(|_| lost)?, true)
             }

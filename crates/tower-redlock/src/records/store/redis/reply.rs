@@ -1,4 +1,5 @@
-//! The replies of `records.lua`. A reply of another type is an error, and never a missing entry.
+//! Parses the replies of `records.lua`. A reply of an unexpected type is an error. It must never
+//! count as a missing entry, because the handler would then run again.
 
 use redlock_core::__private::client::Reply;
 
@@ -28,7 +29,7 @@ pub(super) fn strings(reply: Reply) -> Result<Vec<Vec<u8>>, Failure> {
     list(reply)?.into_iter().map(string).collect()
 }
 
-/// Parses a reply in which names and values alternate, such as that to `HGETALL`.
+/// Parses a reply in which names and values alternate, such as the reply to `HGETALL`.
 pub(super) fn fields(reply: Reply) -> Result<Fields, Failure> {
     let mut strings = strings(reply)?.into_iter();
     let mut fields = Vec::with_capacity(strings.len() / 2);

@@ -1,4 +1,5 @@
-//! Connects `RedisRecords` to a URL, which is read like that of a lock server.
+//! Parses the URL for `RedisRecords::connect`, which has the form of a lock server's URL, and
+//! checks the server.
 
 use std::io;
 
@@ -17,7 +18,8 @@ const DATABASE_FIX: &str = "the URL of `RedisRecords` has the parameter `db`, bu
 
 /// Connects to the server, and checks its settings.
 ///
-/// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+/// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+/// would be compiled in the application's crate.
 pub(super) fn connect(url: &str, persistence: Persistence) -> SyncFuture<'_, io::Result<Keyspace>> {
     Box::pin(async move {
         // The connection of this keyspace is used only to check the server's settings. The store
@@ -37,13 +39,16 @@ pub(super) fn connect(url: &str, persistence: Persistence) -> SyncFuture<'_, io:
 fn parse(url: &str) -> io::Result<SharedConnection> {
     let url = url.trim().trim_matches(['"', '\'']);
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    // This check comes first, because the advice for an unknown parameter is to leave it out. A
-    // service that ran with such a parameter has its records in the database of the path.
+    // Check for `db` before the general parser sees the URL. That parser may report `db` as an
+    // unknown parameter, and simply advise removing it. But the operator first has to find out
+    // which database has the records: a client that ignored `db` has stored them in the database of
+    // the URL's path.
     if has_ambiguous_database(address, query) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, DATABASE_FIX));
     }
-    // The client chooses the version of RESP itself. An `@` suggests that the `?` is a part of the
-    // password, so that parameter stays, and the URL is refused.
+    // Drop the `protocol` parameter, because the client chooses the RESP version itself. But if the
+    // parameter contains an `@`, the `?` before it is probably a part of the password. Keep it
+    // then, so that the parser rejects the URL.
     let is_kept = |one: &&str| !one.starts_with("protocol=") || one.contains('@');
     let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
     let url = if query.is_empty() { address.into() } else { format!("{address}?{query}") };
@@ -54,8 +59,11 @@ fn parse(url: &str) -> io::Result<SharedConnection> {
     })
 }
 
-/// Returns whether the parameter `db` names another database than 0, in a kind of URL in which the
-/// `redis` crate ignores that parameter. Records may be stored by either reading of such a URL.
+/// Returns true if the URL has a `db` parameter other than 0, and is neither for a Unix socket nor
+/// for Sentinels.
+///
+/// In such a URL, the `redis` crate ignores `db`, while the client of `redlock-core` obeys it. So
+/// existing records may be in either of two databases.
 fn has_ambiguous_database(address: &str, query: &str) -> bool {
     let (scheme, _) = address.split_once(':').unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();

@@ -1,15 +1,16 @@
 //! Finds out whether the application has turned off SQLx's cache of prepared statements.
 //!
-//! Without the cache, SQLx prepares a statement that has no name, and sends its arguments in a
-//! second exchange. Between the two, a pooler may move the connection to another PostgreSQL
-//! process. The arguments then reach the statement of another client, and no error is raised if
-//! they fit.
+//! Without the cache, SQLx prepares an unnamed statement in one round trip, and sends its arguments
+//! in a second one. Between the two, a pooler may move the connection to another PostgreSQL
+//! backend. The arguments are then bound to the unnamed statement of another client, and if their
+//! types fit, that statement runs without any error.
 
 use sqlx::Connection;
 
-/// A connection that can tell whether its cache is off.
+/// A connection that can tell whether its statement cache is off.
 pub(super) trait StatementCache: Connection {
-    /// May prepare `sql`, which then stays in the cache. `options` are those of this connection.
+    /// Returns true if the statement cache is off. To find out, an implementation may prepare
+    /// `sql`, which then stays in the cache. `options` must be the options of this connection.
     fn is_cache_off(
         &mut self,
         options: &Self::Options,
@@ -18,8 +19,8 @@ pub(super) trait StatementCache: Connection {
 }
 
 impl StatementCache for sqlx::AnyConnection {
-    /// Reads the URL, because an `AnyConnection` always reports an empty cache. Like SQLx, it uses
-    /// the last value of the parameter.
+    /// Reads `statement-cache-capacity` from the URL, because an `AnyConnection` always reports an
+    /// empty cache. If the parameter appears several times, the last value counts, as in SQLx.
     async fn is_cache_off(
         &mut self,
         options: &Self::Options,
@@ -33,8 +34,8 @@ impl StatementCache for sqlx::AnyConnection {
 
 #[cfg(feature = "postgres")]
 impl StatementCache for sqlx::PgConnection {
-    /// Asks the connection, because the options show the capacity only through `to_url_lossy`,
-    /// which can panic.
+    /// Prepares `sql`, and checks whether the cache is still empty. The options reveal the capacity
+    /// of the cache only through `to_url_lossy`, which can panic.
     async fn is_cache_off(
         &mut self,
         _: &Self::Options,

@@ -23,15 +23,16 @@ use crate::store_call::STORE_WAIT;
 /// connection, to find out why the pool has none.
 const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 
-/// The minimum time between two probe connections of a store, and also the timeout of each probe.
+/// The minimum time between two probe connections of a store, and also the timeout of each probe
+/// connection.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// For how long the error of a probe connection is reported as the reason for slow reads.
 const VALID_FOR: Duration = Duration::from_secs(10);
 
-/// If a read has taken this long and a probe has found out why PostgreSQL refuses connections, the
-/// read fails with that reason. This limit is a little shorter than the layer's own timeout,
-/// because the error of that timeout would name no reason.
+/// If a read has taken this long and a probe connection has found out why PostgreSQL refuses
+/// connections, the read fails with that reason. This time is a little shorter than [`STORE_WAIT`],
+/// the caller's own timeout, whose error would give no reason.
 const READ_WAIT: Duration = STORE_WAIT.saturating_sub(Duration::from_millis(500));
 
 /// Installs the default drivers of SQLx, unless the application has installed its own.
@@ -44,7 +45,8 @@ pub(super) fn install_drivers() {
     ONCE.call_once(|| _ = catch_unwind(sqlx::any::install_default_drivers));
 }
 
-/// Returns whether SQLx has no driver for the URL. It has no type for that error.
+/// Returns true if `error` says that SQLx has no driver for the URL. The message is compared,
+/// because SQLx has no variant for this error.
 pub(super) fn lacks_driver(error: &sqlx::Error) -> bool {
     let sqlx::Error::Configuration(cause) = error else { return false };
     cause.to_string().starts_with("no driver found")
@@ -67,7 +69,7 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
 /// Finds out and caches why PostgreSQL refuses connections. The clones of a store share this value.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionProbe {
-    /// `false` for SQLite, which never refuses a connection and so needs no probes.
+    /// True for PostgreSQL. SQLite never refuses a connection, and so needs no probe connections.
     pub(super) is_postgres: bool,
     next_probe: Mutex<Option<Instant>>,
     last: Mutex<Option<(Instant, String)>>,
@@ -78,8 +80,9 @@ impl ConnectionProbe {
         Self { is_postgres, ..Self::default() }
     }
 
-    /// Waits for a connection of a pool with these options, and logs the reason if PostgreSQL
-    /// refuses it meanwhile.
+    /// Awaits `connection`, a future that gets a connection from a pool. If that takes longer than
+    /// [`DIAGNOSIS_DELAY`], opens probe connections with the pool's `options`, and logs why
+    /// PostgreSQL refuses them.
     pub(super) async fn wait_for<T>(
         &self,
         options: &impl ConnectOptions<Connection: Sized>,

@@ -22,7 +22,8 @@ const TARGET_DURATION: Duration = Duration::from_secs(1);
 /// The time limit for one statement.
 const BATCH_WAIT: Duration = Duration::from_secs(30);
 
-/// The pause after a statement, as a multiple of its duration.
+/// The pause after each `DELETE`, as a multiple of its duration. With a factor of 9, the cleanup is
+/// active for at most a tenth of the time.
 const PAUSE_FACTOR: u32 = 9;
 
 /// Starts a cleanup if one is due.

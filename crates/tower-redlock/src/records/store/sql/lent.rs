@@ -1,4 +1,5 @@
-//! A connection that a statement has taken from its pool, and its way back.
+//! A connection that a statement has borrowed from the pool, and how it is returned or closed
+//! afterwards.
 
 use std::time::Duration;
 
@@ -11,11 +12,12 @@ use tokio::time::timeout;
 use super::statement::RunStatement;
 
 /// If a statement gets no reply for this long, the pool's idle connections are presumed dead and
-/// are closed. The time is shorter than the layer's timeout, so the client's retry gets a new
-/// connection. The wait for the probe for a pooler does not count.
+/// are closed. The time is shorter than `STORE_WAIT`, after which the request gets a 503, so the
+/// client's retry gets a new connection. Time spent waiting for the pooler probe does not count.
 pub(super) const SILENCE: Duration = Duration::from_secs(4);
 
-/// How long the connection of an abandoned statement may wait for its reply before it is closed.
+/// If a statement is cancelled before its reply arrives, its connection waits this long for the
+/// reply, and is then closed.
 const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// A pooled connection that is running a statement. If it is dropped before the reply, a task waits
@@ -27,22 +29,28 @@ const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct Lent<DB: Database<Connection: RunStatement>> {
     pool: Pool<DB>,
     pub(super) connection: Option<PoolConnection<DB>>,
+    /// True if the statement has ended, so that no reply is outstanding on the connection.
     pub(super) is_answered: bool,
-    /// How often the connection has passed to another statement since it left the pool.
+    /// How many times a `Queue` has passed the connection to another statement since it left the
+    /// pool.
     pub(super) passes: u32,
-    /// The connection's share of a `Queue`, which ends when the pool has the connection again.
+    /// The permit from `Queue::places`, if the store has a `Queue`. It is released only when the
+    /// connection is back in the pool or is closed.
     place: Option<OwnedSemaphorePermit>,
 }
 
 impl<DB: Database<Connection: RunStatement>> Lent<DB> {
-    /// Creates a value that has yet to [`acquire`](Self::acquire) its connection.
+    /// Creates a `Lent` without a connection. Call [`acquire`](Self::acquire) to get one.
     pub(super) fn new(pool: &Pool<DB>, place: Option<OwnedSemaphorePermit>) -> Self {
         Self { pool: pool.clone(), connection: None, is_answered: false, passes: 0, place }
     }
 
-    /// Returns the connection for the next statement. One that has just answered another statement
-    /// needs no ping. Any other comes from the pool. With `needs_ping`, connections that fail a ping
-    /// are discarded, up to the size of the pool.
+    /// Returns the connection for the next statement.
+    ///
+    /// If a `Queue` has passed on a connection, it is used without a ping, because it has just
+    /// answered another statement. Otherwise the connection comes from the pool. With `needs_ping`,
+    /// it is pinged first, and is replaced if the ping fails. At most `max_connections` connections
+    /// are discarded in this way.
     pub(super) async fn acquire(
         &mut self,
         needs_ping: bool,
@@ -113,9 +121,10 @@ pub(super) fn close_idle<DB: Database>(pool: &Pool<DB>) {
 
 /// Returns a connection to its pool, or closes it if that takes longer than [`SILENCE`].
 ///
-/// SQLx pings each returned connection without a time limit, so a silent connection would keep its
-/// place in the pool until TCP gives up. No option or hook of a pool covers that ping. The only way
-/// to limit the ping is the undocumented `return_to_pool`, whose future owns the connection.
+/// SQLx pings each returned connection without a timeout, so a dead connection would count toward
+/// the size of the pool until TCP gives up. No option or hook of a pool covers that ping. The only
+/// way to put a timeout on it is the undocumented `return_to_pool`, whose future owns the
+/// connection.
 async fn give_back<DB: Database>(mut connection: PoolConnection<DB>) {
     _ = timeout(SILENCE, connection.return_to_pool()).await;
 }

@@ -45,8 +45,9 @@ use crate::records::id::RecordId;
 /// connection that has been idle for four minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates the table and its indexes in PostgreSQL, unless the last index already exists. Without
-/// that check, `CREATE INDEX IF NOT EXISTS` would block all writers at each start.
+/// Creates the table and its indexes in PostgreSQL, unless the index that is created last already
+/// exists. Without that check, `CREATE INDEX IF NOT EXISTS` would block all writers each time an
+/// instance starts.
 ///
 /// Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so an advisory lock serializes
 /// them. The number of that lock is the word `redlock` in ASCII.
@@ -85,11 +86,12 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// Add [`SQLITE`](Self::SQLITE) or [`POSTGRES`](Self::POSTGRES) to your migrations, or call
 /// [`create_table`](Self::create_table).
 ///
-/// Under PostgreSQL's `synchronous_commit = off`, a write of the store commits with `on`, because a
-/// crash or a failover would otherwise lose the latest records. So does a transaction of yours that
-/// saves a record. Such a commit waits for the disk, and for the standbys in
-/// `synchronous_standby_names`. The store changes no other value, although `local` waits for no
-/// standby. Its role needs `EXECUTE` on `set_config`, which every role has by default.
+/// If PostgreSQL runs with `synchronous_commit = off`, the store turns the setting `on` for each
+/// transaction that writes a record, because a crash or a failover would otherwise lose the latest
+/// records. This includes your own transactions in which you save a record. Such a commit waits for
+/// the disk, and for the standbys in `synchronous_standby_names`. The store overrides only `off`:
+/// it leaves `local` as it is, even though a commit then waits for no standby. The store's database
+/// role needs `EXECUTE` on `set_config`, which every role has by default.
 ///
 /// The store deletes expired records once a minute while it gets requests, beginning a minute after
 /// the first request. [`keep_expired`](Self::keep_expired) turns that off.
@@ -99,13 +101,14 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///
 /// # PostgreSQL with a standby
 ///
-/// A URL can name only one host, so use a name or a proxy that leads to the primary.
+/// A URL can name only one host, so use a DNS name or a proxy that always leads to the primary.
 ///
-/// **Use synchronous replication, because a retry is handled again if its record is lost.** With
-/// asynchronous replication, a failover loses all records that the standby has not received. If the
-/// primary was cut off from its standby, these are all records since the cut. Without a synchronous
-/// standby, `synchronous_commit = on` does not prevent that. As long as your replication is
-/// asynchronous, check for second charges after each failover.
+/// **Use synchronous replication, because a retry runs the handler again if its record is lost.**
+/// With asynchronous replication, a failover loses all records that the standby has not received.
+/// After a network partition between the primary and the standby, these are all records since the
+/// partition began. `synchronous_commit = on` does not prevent this loss unless there is a
+/// synchronous standby. As long as your replication is asynchronous, check for duplicate charges
+/// after each failover.
 ///
 /// **With either kind of replication, a failover has to stop the old primary, or close its
 /// sessions.** The store's open connections do not follow a host name to its new address, so they
@@ -119,53 +122,64 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// standby has one of these names, all commits wait.
 ///
 /// With two standbys, a failover has to promote the one that is further ahead, because the other
-/// one can lack confirmed records. You can compare the standbys only if both answer. If one has
-/// failed together with the primary, the remaining standby can lack confirmed records, so check for
-/// second charges if you promote it.
+/// one can lack committed records. You can compare the standbys only if both answer. If one has
+/// failed together with the primary, the remaining standby can lack committed records, so check for
+/// duplicate charges if you promote it.
 ///
-/// If you have only one synchronous standby, and it is away for more than two minutes, the attempt
-/// of a request that never ran can appear in the table after the layer has tried to remove it. The
-/// retries of that request get a 409 until you
-/// [settle it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
-/// `redlock records settle --not-done`, which by default leaves attempts of the last 15 minutes.
+/// If your only synchronous standby is unavailable for more than two minutes, a request whose
+/// handler never ran can look interrupted. The commit of its in-progress record waits for the
+/// standby, and can complete after the layer has given up removing that record. Retries of the
+/// request then get a 409 until you [reconcile
+/// it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
+/// `redlock records settle --not-done`. By default, that command skips the records of the last 15
+/// minutes.
 ///
 /// # Broken connections
 ///
-/// The store repeats a statement after PostgreSQL has closed its connection, has become read-only
-/// in a failover, or has refused it because of a deadlock or the isolation level `serializable`. A
-/// repeated write recognizes its own row by the fencing token. Deletions, and writes without a
-/// token, are not repeated on a lost connection, so the store pings the connection before them.
+/// The store retries a statement if PostgreSQL closes the connection, has become read-only in a
+/// failover, or reports a deadlock or a serialization failure.
 ///
-/// While the database is read-only, stored responses are still replayed, and other requests get a
-/// 503. While it accepts no connection, the log has the reason, for which the store opens one extra
-/// connection.
+/// After a lost connection, the first try of a write may have been applied, so the retry has to
+/// recognize its own row by the fencing token. Deletions and writes without a token can't do that,
+/// and are not retried after a lost connection. Instead, the store pings the connection before it
+/// sends them.
 ///
-/// A firewall may drop idle connections without telling either side. So if a statement gets no
-/// answer for four seconds, the store closes the idle connections of the pool. After your own
-/// statements, SQLx pings a connection without a time limit, so dead connections can still fill a
-/// shared pool. Set its `idle_timeout` to a minute, as [`connect`](Self::connect) does.
+/// While the database is read-only, stored responses are still replayed, and other requests are
+/// rejected with a 503. While the database accepts no connections, the store logs the reason. It
+/// opens one extra connection, outside of the pool, to find that reason.
+///
+/// A firewall may drop idle connections without telling either side. So if a statement of the store
+/// gets no answer for four seconds, the store closes the idle connections of the pool. This does
+/// not cover your own statements on a shared pool: after each of them, SQLx pings the connection
+/// without a timeout, so dead connections can still fill the pool. To prevent that, set the pool's
+/// `idle_timeout` to a minute, as [`connect`](Self::connect) does.
 ///
 /// # Poolers
 ///
+/// If a connection pooler such as PgBouncer or Pgpool-II is in front of PostgreSQL, note the
+/// following:
+///
 /// - **Don't let PgBouncer ignore a `search_path` in the `options` of the URL.** The store would
-///   use a table in another schema, so retries would be handled again. Set the path on a role that
-///   only this service uses, with `ALTER ROLE … SET search_path`. Open connections keep their old
-///   path, so run `RECONNECT` and `WAIT_CLOSE` in PgBouncer's console. Then remove the path from
-///   the URL.
-/// - A pooler has to send the store's reads to the primary, because a lookup that reaches a standby
-///   gives a new request a 503. Pgpool-II does so while its `allow_sql_comments` is off, which is
-///   the default.
+///   use a table in another schema and miss its records, so retries would run the handler again.
+///   Instead, set the path on a role that only this service uses, with
+///   `ALTER ROLE … SET search_path`. Open connections keep their old path, so run `RECONNECT` and
+///   `WAIT_CLOSE` in PgBouncer's console. Then remove the path from the URL.
+/// - A pooler has to send the store's reads to the primary. If the lookup of a new request reaches
+///   a standby, the request gets a 503. Pgpool-II sends these reads to the primary as long as its
+///   `allow_sql_comments` is off, which is the default.
 /// - Some poolers lose prepared statements, such as PgBouncer before 1.21 with
 ///   `pool_mode = transaction`. The store then logs a warning, and runs each statement in a
 ///   transaction, which takes four round trips. It does the same if SQLx's statement cache is off.
 ///   To avoid that, update PgBouncer and set `max_prepared_statements`, or use
 ///   `pool_mode = session` with room for all connections of all instances.
 /// - PgBouncer's `pool_mode = statement` forbids transactions. In this mode, set
-///   `max_prepared_statements` and leave SQLx's statement cache on, or the store refuses requests.
-/// - To detect a pooler, the store's first statement begins a probe, which takes two extra
-///   connections and about 30 round trips. Statements wait for it for up to three seconds. To finish
-///   it before the first request, await [`create_table`](Self::create_table) or
-///   [`loses_prepared_statements`](Self::loses_prepared_statements) at the start.
+///   `max_prepared_statements` and leave SQLx's statement cache on. Otherwise the store needs
+///   transactions, and requests are rejected.
+/// - With its first statement, the store starts a test of whether a pooler loses prepared
+///   statements. This *pooler probe* takes two extra connections and about 30 round trips, and
+///   statements wait up to three seconds for its result. To finish the probe before the first
+///   request, await [`create_table`](Self::create_table) or
+///   [`loses_prepared_statements`](Self::loses_prepared_statements) at startup.
 #[derive(Clone, Debug)]
 pub struct SqlRecords {
     pool: Pool,
@@ -200,14 +214,15 @@ impl SqlRecords {
     ///
     /// **If your code runs `SET search_path` on this pool, keep only one table of records,** in a
     /// schema that every path includes, such as `public`. The store uses any connection of the
-    /// pool, with the path that was last set on it. With a table in each tenant's schema, a retry
-    /// can look into a different table from its first attempt, and is then handled again. All
-    /// tenants share the one table, so the layer's
+    /// pool, with the path that was last set on it. If each tenant's schema had its own table, a
+    /// retry could look in a different table than the original request, and would run the handler
+    /// again. All tenants share the one table, so the layer's
     /// [`caller`](crate::idempotency::IdempotencyLayer::caller) has to include the tenant.
     ///
-    /// To merge such tables, first make sure that the caller includes the tenant. Then stop all
-    /// instances, create the table in `public`, and run this for each schema. Before the next start,
-    /// add `public` to every path, and remove the migrations that create the other tables.
+    /// If you already have a table in each schema, merge them. First make sure that the caller
+    /// includes the tenant. Then stop all instances, create the table in `public`, and run the
+    /// statements below for each schema, here `acme`. Before the next start, add `public` to every
+    /// path, and remove the migrations that create the other tables.
     ///
     /// ```sql
     /// INSERT INTO public.idempotency_records SELECT * FROM acme.idempotency_records
@@ -218,25 +233,28 @@ impl SqlRecords {
     /// **If your own tables are in the same SQLite file, begin each transaction that writes with
     /// `pool.begin_with("BEGIN IMMEDIATE")`.** The store writes to the file for each new request.
     /// Suppose that your transaction begins with a plain `begin()`, reads, and then writes while
-    /// the store is writing. It does not wait for the store, but fails at once with "database is
-    /// locked". Your handler's 500 would leave its request unfinished.
+    /// the store is writing. Your write does not wait for the store, but fails at once with
+    /// "database is locked". If your handler then returns a 500, the outcome of its request counts
+    /// as unknown.
     ///
     /// If your own queries share a small PostgreSQL pool with the store, await
     /// [`create_table`](Self::create_table) or
-    /// [`loses_prepared_statements`](Self::loses_prepared_statements) at the start. Otherwise the
-    /// store's first statements keep their connections while they wait for the probe for a pooler,
-    /// and your queries can fail because the pool has no connection left.
+    /// [`loses_prepared_statements`](Self::loses_prepared_statements) at startup. Otherwise the
+    /// store's first statements occupy their connections while they wait for the [pooler
+    /// probe](SqlRecords#poolers), and your queries can fail because the pool has no connection
+    /// left.
     ///
-    /// By default, a pool of SQLx pings a connection before each statement, which adds three round
+    /// By default, a SQLx pool pings a connection before each statement, which adds three round
     /// trips to a new request and one to a replay. The store does not need the ping, and
     /// [`connect`](Self::connect) turns it off. Set `test_before_acquire(false)` on your pool,
-    /// unless your own statements rely on the ping. A request that is dropped during the ping closes
-    /// its connection, which can destroy a SQLite database in memory.
+    /// unless your own statements rely on the ping. The ping is also a risk for an in-memory SQLite
+    /// database: if a request is cancelled during the ping, SQLx closes the connection, which can
+    /// destroy the database.
     ///
     /// With PostgreSQL 14 or later, run `SET client_connection_check_interval = '5s'` on each new
-    /// connection, as [`connect`](Self::connect) does. Otherwise PostgreSQL does not notice when a
-    /// request has timed out. While the table is locked, the statements of such requests keep
-    /// waiting, and can use up the server's connections.
+    /// connection, as [`connect`](Self::connect) does. Otherwise PostgreSQL does not notice that
+    /// the store has closed the connection of a request that timed out. While the table is locked,
+    /// the statements of such requests keep waiting, and can use up the server's connections.
     ///
     /// With an `AnyPool` for SQLite in memory, each connection has a separate database. Use
     /// [`connect`](Self::connect) for tests, or a pool with one connection that is never closed.
@@ -249,7 +267,8 @@ impl SqlRecords {
     fn on_own_pool(pool: AnyPool) -> Self {
         let queue = Queue::of(&pool);
         let pool = Pool::Any(pool);
-        // The ping of a SQLite connection takes no round trip.
+        // A `Queue` exists to save pings. SQLite needs none, because its ping takes no network
+        // round trip.
         let queue = pool.is_postgres().then_some(queue);
         Self::with_queue(pool, queue)
     }
@@ -281,31 +300,35 @@ impl SqlRecords {
     /// # TLS for PostgreSQL
     ///
     /// Use `?sslmode=verify-full` on any network that you don't trust. The server's certificate
-    /// then has to name the host of the URL, and come from an authority of the system or of the PEM
-    /// file in `sslrootcert`. The other modes protect less:
+    /// then has to name the host of the URL. It also has to be issued by a certificate authority
+    /// (CA) that the system trusts, or by one in the PEM file that `sslrootcert` names. The other
+    /// modes protect less:
     ///
     /// | parameters | mode | accepts |
     /// |---|---|---|
     /// | none | `prefer` | any certificate, and a server without TLS |
     /// | `sslmode=require`, or `ssl=true` without a mode | `require` | any certificate |
-    /// | `sslmode=verify-ca` | `verify-ca` | a certificate of those authorities for any host, so also anybody's public certificate |
+    /// | `sslmode=verify-ca` | `verify-ca` | a certificate from those CAs for any host name, which includes anybody's certificate from a public CA |
     ///
-    /// `sslrootcert` turns `require`, or a URL without a mode, into `verify-full`. `PGSSLMODE`
-    /// counts as a mode. With `verify-ca`, SQLx
-    /// [panics](redlock_core::guide::servers#the-tls-provider) if rustls has two providers.
+    /// If the URL has `sslrootcert`, and the mode is `require` or is not set, the store uses
+    /// `verify-full`. If the URL has no `sslmode`, the environment variable `PGSSLMODE` sets the
+    /// mode. With `verify-ca`, SQLx [panics](redlock_core::guide::servers#the-tls-provider) if two
+    /// crypto providers of rustls are enabled.
     ///
-    /// `sslrootcert=system` and `PGSSLROOTCERT=system` name no file. They ask for the authorities
-    /// of the system, and turn each mode except `disable` into `verify-full`. So a database without
-    /// TLS, including one on a Unix socket, then needs `sslmode=disable`.
+    /// In `sslrootcert=system` and `PGSSLROOTCERT=system`, the value is not a file name. It selects
+    /// the CAs that the system trusts, and turns each mode except `disable` into `verify-full`. So
+    /// a database without TLS, including one on a Unix socket, then needs `sslmode=disable`.
     ///
     /// # SQLite files
     ///
-    /// Leave `mode=rwc` out in production: with it, a start in another folder or without its volume
-    /// begins with no records, and handles each retry again.
+    /// Don't use `mode=rwc` in production. If the service is started in the wrong directory or
+    /// without its volume, that mode silently creates an empty database, and retries of earlier
+    /// requests run the handler again.
     ///
     /// While a SQLite file is being backed up, requests have to wait. To avoid that, run
     /// `PRAGMA journal_mode = WAL` on the file once. **If you then move or copy the file, take its
-    /// `-wal` file along.** Even after a clean stop, the latest records can be only in that file.
+    /// `-wal` file along.** Even after a clean shutdown, the latest records may exist only in the
+    /// `-wal` file.
     ///
     /// If your own tables are in that file too, begin your transactions with `BEGIN IMMEDIATE`.
     /// [`from_pool`](Self::from_pool) explains why.
@@ -319,9 +342,10 @@ impl SqlRecords {
     ///
     /// # Errors
     ///
-    /// - PostgreSQL or its pooler refuses the connection. The error is an `Error::Configuration`
-    ///   with only the reason, because the server's message may quote a mistyped password.
-    /// - PostgreSQL has no TLS although the mode requires it, its certificate is refused, or a
+    /// - PostgreSQL or its pooler rejects the connection. The error is an `Error::Configuration`
+    ///   that gives the reason, but omits the server's own message, which may quote the password of
+    ///   a mistyped URL.
+    /// - PostgreSQL has no TLS although the mode requires it, its certificate is rejected, or a
     ///   certificate file can't be read. The error names the file or the setting to change.
     /// - The SQLite file does not exist, or can't be opened.
     /// - A timeout, if PostgreSQL accepts no connection for 30 seconds. The log has the reason.
@@ -336,7 +360,8 @@ impl SqlRecords {
         Self::open_boxed(url).await
     }
 
-    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    /// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+    /// would be compiled in the application's crate.
     fn open_boxed(url: &str) -> SqlFuture<'_, Self> {
         Box::pin(Self::open(url))
     }
@@ -364,8 +389,12 @@ impl SqlRecords {
         Ok(Self::on_own_pool(pool.map_err(connecting::explained)?))
     }
 
-    /// Leaves expired records in the table, for example for an audit, until
-    /// [`delete_expired`](Self::delete_expired) is called. Set this in all instances.
+    /// Turns off the automatic deletion of expired records, for example to keep them for an audit.
+    ///
+    /// By default, the store deletes expired records once a minute while it gets requests. With
+    /// this setting, they stay in the table until you call
+    /// [`delete_expired`](Self::delete_expired). Set it in all instances, because any instance
+    /// without it deletes the expired records of all.
     #[must_use]
     pub fn keep_expired(self) -> Self {
         Self { keeps_expired: true, ..self }
@@ -375,19 +404,21 @@ impl SqlRecords {
     ///
     /// PostgreSQL looks for the table in all schemas of its `search_path`. If it finds the table
     /// outside of the current schema, such as in `public` with the path `billing, public`, the
-    /// store uses that table and logs a warning. A second table would hide the existing records,
-    /// and their requests would be handled again.
+    /// store uses that table and logs a warning. It creates no second table, because that would
+    /// hide the existing records, and retries would run the handler again.
     ///
     /// The warning matters if another service uses the same table: a webhook that one service has
-    /// handled then counts as a duplicate in the other. To give a service its own table, stop
-    /// it, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its records there. If the table
-    /// is where you want it, put its schema first in the path, or do not call this function.
+    /// handled then counts as a duplicate in the other. To give a service its own table, stop the
+    /// service, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its records there. If the
+    /// table is already in the right schema, avoid the warning by putting that schema first in the
+    /// path, or by not calling this function.
     ///
     /// # Errors
     ///
     /// - An error of the database.
     /// - A timeout, if another instance has been creating the table for more than ten seconds.
-    /// - A pool with several connections to SQLite in memory.
+    /// - The pool is an `AnyPool` with several connections to an in-memory SQLite database, so that
+    ///   each connection would have a separate database.
     ///
     /// # Cancel safety
     ///
@@ -396,7 +427,8 @@ impl SqlRecords {
         self.create().await
     }
 
-    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    /// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+    /// would be compiled in the application's crate.
     fn create(&self) -> SqlFuture<'_, ()> {
         Box::pin(async move {
             if self.pool.has_databases_in_memory() {
@@ -404,7 +436,8 @@ impl SqlRecords {
                            set `max_connections` to 1";
                 return Err(sqlx::Error::Configuration(fix.into()));
             }
-            // The first requests need fewer round trips if the probe for a pooler has ended.
+            // Finish the pooler probe now. Until it has ended, each statement runs in a
+            // transaction, which would cost the first requests extra round trips.
             self.finish_probe().await?;
             if self.pool.is_postgres()
                 && let [schema, current_schema] =
@@ -423,17 +456,21 @@ impl SqlRecords {
         })
     }
 
-    /// Returns whether a pooler between this process and PostgreSQL loses prepared statements, such
-    /// as PgBouncer before 1.21 with `pool_mode = transaction`. The store works with such a pooler.
-    /// But the application's own statements fail at random, unless they are in a transaction and
-    /// have `persistent(false)`.
+    /// Returns true if a connection pooler between this process and PostgreSQL loses prepared
+    /// statements, as PgBouncer before 1.21 does with `pool_mode = transaction`.
     ///
-    /// The probe can miss such a pooler, especially a busy one, so `false` proves nothing. The
-    /// store then notices the pooler only if one of its own statements fails because of it.
+    /// The store works with such a pooler. But the application's own statements fail at random,
+    /// unless they are in a transaction and have `persistent(false)`.
+    ///
+    /// The answer comes from the [pooler probe](SqlRecords#poolers), which this method waits for.
+    /// The probe can miss such a pooler, especially a busy one, so `false` is no guarantee. The
+    /// store then notices the pooler only when one of the store's own statements fails because of
+    /// it.
     ///
     /// # Errors
     ///
-    /// An error of the database, or a timeout if the probe for a pooler was interrupted twice.
+    /// An error of the database, or a timeout if the probe was interrupted twice because its
+    /// runtime ran no tasks.
     ///
     /// # Cancel safety
     ///
@@ -467,8 +504,8 @@ impl SqlRecords {
         }
     }
 
-    /// Like `unfinished`, but continues after a damaged record. Damaged records count for the
-    /// limit. This method is for the `redlock` CLI.
+    /// For the `redlock` CLI: like `unfinished`, but returns damaged records in the list instead of
+    /// failing. They count toward `limit`.
     pub(crate) async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let rows = self.run(row::unfinished(limit)?).await?.rows;
         let mut listing = Listing::default();
@@ -482,10 +519,11 @@ impl SqlRecords {
         Ok(listing)
     }
 
-    /// Waits for the probe for a pooler, which any statement begins. Returns whether it has ended.
+    /// Runs a trivial statement, which starts the pooler probe, and waits for the probe. Returns
+    /// true if the probe has ended or is not needed, and false if it was interrupted twice.
     async fn finish_probe(&self) -> Result<bool, sqlx::Error> {
-        // If the runtime of a running probe ends or stalls, the second statement begins the probe
-        // again on this runtime.
+        // The probe may already be running on another runtime. If that runtime shuts down or
+        // stalls, the second iteration starts the probe again on the current runtime.
         for _ in 0..2 {
             self.run(Statement::script("SELECT 1")).await?;
             self.state.pooler.end_of_probe().await;
@@ -500,8 +538,10 @@ impl SqlRecords {
         self.pool.run(&self.state, statement).await
     }
 
-    /// Starts the cleanup and the count of overdue requests if they are due. As part of an
-    /// `async fn`, their tasks would be compiled in the application.
+    /// Starts the deletion of expired records and the count of overdue requests, if they are due.
+    ///
+    /// This is a separate function because the body of an `async fn` such as `find` is compiled in
+    /// the application's crate, together with the tasks that it spawns.
     fn start_due_tasks(&self) {
         if !self.keeps_expired {
             expired::delete_sometimes(&self.pool, &self.state);
@@ -547,8 +587,8 @@ impl RecordStore for SqlRecords {
             Ok(WriteResult::Superseded) => {
                 Ok(self.find(id).await?.map_or(Begun::Superseded, Begun::Found))
             }
-            // The write was refused, as by a read-only database. A stored response can still be
-            // read and replayed.
+            // The database has rejected the write, for example because it is read-only. A stored
+            // response can still be read and replayed.
             Err(error) if is_refused(&error) => match self.find(id).await {
                 Ok(Some(entry)) => Ok(Begun::Found(entry)),
                 _ => Err(error),

@@ -1,4 +1,5 @@
-//! Explains the one permission that a write needs besides those on its table.
+//! Explains the error for a missing `EXECUTE` permission on `set_config`. It is the only permission
+//! that a write needs besides those on the table.
 
 use std::error::Error;
 use std::fmt;
@@ -6,20 +7,22 @@ use std::fmt;
 /// The SQLSTATE `insufficient_privilege`.
 const DENIED: &str = "42501";
 
-/// PostgreSQL has refused a write, because the role may not call `set_config`. The error has no
-/// source, because the log shows only the innermost error.
+/// The error for a write that PostgreSQL has rejected because the role may not call `set_config`.
+/// It has no `source`, because the log shows only the innermost error, and would omit the advice.
 struct NeedsGrant;
 
 /// Replaces the error for a missing permission on `set_config` with one that names the fix.
 pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
-    // The code is the same for a table. The message has the name of the function in each language.
+    // A missing permission on the table has the same code, so check the message too. The server may
+    // translate the message, but it always contains the name of the function.
     let needs_grant = error.as_database_error().is_some_and(|error| {
         error.code().as_deref() == Some(DENIED) && error.message().contains("set_config")
     });
     if needs_grant { sqlx::Error::Configuration(NeedsGrant.into()) } else { error }
 }
 
-/// Returns whether [`explained`] has made this error, whose statement has had no effect.
+/// Returns true if this is the error that [`explained`] creates for the missing permission. The
+/// statement that caused it has had no effect.
 pub(super) fn is_missing(error: &sqlx::Error) -> bool {
     matches!(error, sqlx::Error::Configuration(cause) if cause.is::<NeedsGrant>())
 }

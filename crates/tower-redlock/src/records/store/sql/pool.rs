@@ -84,13 +84,14 @@ impl Pool {
         }
     }
 
-    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    /// This is a build boundary (see ARCHITECTURE.md): it must not become an `async fn`, whose body
+    /// would be compiled in the application's crate.
     pub(super) fn run<'a>(
         &'a self,
         state: &'a StoreState,
         statement: Statement,
     ) -> SqlFuture<'a, StatementResult> {
-        // The box also keeps these large futures out of the future of each request.
+        // Boxing also keeps these large futures from increasing the size of each request's future.
         match self {
             Self::Any(pool) => Box::pin(run(pool, state.queue.as_ref(), state, statement)),
             #[cfg(feature = "postgres")]

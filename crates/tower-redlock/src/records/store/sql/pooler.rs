@@ -1,9 +1,14 @@
 //! Finds out whether a pooler between the store and PostgreSQL loses prepared statements.
 //!
 //! A pooler such as PgBouncer with `pool_mode = transaction` may assign a different PostgreSQL
-//! process to a client's connection after each transaction. Before PgBouncer 1.21, that process
-//! does not know the statements that the connection has prepared. It may even have prepared another
-//! statement under the same name, and run that other statement.
+//! server process (a *backend*) to a client's connection after each transaction. Before PgBouncer
+//! 1.21, the new backend does not know the statements that the connection has prepared. It may even
+//! have prepared another statement under the same name, and run that other statement.
+//!
+//! The *pooler probe* tests for this once for each store, with two extra connections. The first
+//! connection prepares a statement. The second one opens a transaction, to occupy the backend that
+//! has the statement. The first connection then runs its statement again, which fails if a pooler
+//! has given it a backend without the statement.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,31 +30,37 @@ use super::statement::{Preparation, RunStatement, Statement};
 const PROBE: &str =
     "SELECT $1::bytea, $2::bytea, $3::bytea, $4::bytea, $5::bytea, $6::text, $7::bigint";
 
-/// How often the probe is repeated, because a pooler may pick the same PostgreSQL backend twice by
-/// chance.
+/// How many times the probe runs its test, because a single test can miss a pooler that happens to
+/// pick the same backend twice.
 const PROBES: u32 = 3;
 
-/// How often the probe begins again after it has lost a connection.
+/// The maximum number of times that the probe restarts after losing a connection.
 const MAX_RESTARTS: u32 = 2;
 
 /// The time limit for each step of the probe. The probe uses two connections, so it would hang
 /// behind a pooler with only one backend.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// If a step notices its deadline later than this, its task was not running.
+/// If the timeout of a step fires more than this long after its deadline, the probe's task was
+/// suspended, so the timeout says nothing about the database.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(500);
 
-/// The time for all steps of the probe: one to connect, one for the cache, four in each repetition,
-/// and one to spare. A probe that takes longer is on a runtime that runs no tasks, as between two
-/// calls of `block_on`.
+/// The time after which a probe counts as stalled. It allows one [`DEADLINE`] for each step: one to
+/// connect, one to check the statement cache, four in each of the [`PROBES`] tests, and one to
+/// spare. A probe can take longer only if its runtime runs no tasks, as between two calls of
+/// `block_on`.
 const STALL_TIMEOUT: Duration = DEADLINE.saturating_mul(3 + 4 * PROBES);
 
-/// Statements wait for the probe until they or the probe have this age. The probe should end before
-/// the first response, because a process that is frozen after its response would leave the probe's
-/// transactions open. The time is enough for the probe's 30 round trips at about 85 ms, and leaves
-/// a more distant database two seconds of the layer's limit for the statement itself.
+/// How long a statement waits for the probe, counted from the start of the statement or of the
+/// probe, whichever is earlier.
 ///
-/// The age of a probe that begins again counts anew, because that often happens after a freeze.
+/// The probe should end before the first response is sent. A serverless platform may freeze the
+/// process after a response, which would leave the probe's transactions open. Three seconds are
+/// enough for the probe's 30 round trips at about 85 ms each. With a more distant database, the
+/// statement still has two of the five seconds of `STORE_WAIT` for itself.
+///
+/// If the probe restarts, the time of the restart counts as its start, because a restart often
+/// follows a freeze.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
@@ -71,22 +82,23 @@ struct Findings {
 
 #[derive(Debug)]
 struct Probe {
-    /// When the probe began, or last began again. This channel closes when the task ends, or is
-    /// dropped with its runtime.
+    /// The time at which the probe started or last restarted. This channel closes when the probe's
+    /// task ends, or is dropped with its runtime.
     began: watch::Receiver<Instant>,
     _task: JoinSet<()>,
 }
 
 /// Why the probe has no result.
 enum Interruption {
-    /// The database has not answered, or a pooler has no free backend. The probe ends, and the store
-    /// notices a pooler only when a statement fails.
+    /// The database has not answered, or a pooler has no free backend. The probe is not repeated,
+    /// and the store notices a pooler only when a statement fails.
     Timeout,
-    /// The process was frozen, or its runtime ran no tasks. That says nothing about the database, so
-    /// the next statement begins the probe again.
+    /// The process was frozen, or its runtime ran no tasks. That says nothing about the database,
+    /// so the next statement starts the probe again.
     Suspension,
-    /// A connection has ended, as after `idle_in_transaction_session_timeout`. That says nothing
-    /// about a pooler, so the probe begins again on new connections.
+    /// A connection was closed, for example by `idle_in_transaction_session_timeout`. That says
+    /// nothing about a pooler, so the probe restarts on new connections, up to [`MAX_RESTARTS`]
+    /// times.
     Disconnect,
 }
 
@@ -99,9 +111,12 @@ impl Pooler {
         self.findings.loses_statements.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a statement may run outside of a transaction, as a kept statement. It may
-    /// not before the probe has ended or while SQLx's cache is off, because a pooler could then run
-    /// another statement in its place.
+    /// Returns true if a statement may run outside of a transaction, as a cached prepared statement
+    /// ([`Preparation::Kept`]).
+    ///
+    /// Returns false before the probe has ended, if a pooler is known to lose statements, or if
+    /// SQLx's statement cache is off. In these cases, a pooler could run another statement in its
+    /// place.
     pub(super) async fn keeps_statements<C: StatementCache>(
         &self,
         connection: &mut C,
@@ -110,7 +125,8 @@ impl Pooler {
         if !self.is_probed() || self.loses_statements() {
             return Ok(false);
         }
-        // This needs a round trip only if the probe has ended before it could ask.
+        // The probe has usually checked the cache already. This call needs a round trip only if the
+        // probe ended before that step.
         Ok(!self.findings.ask_about_cache(connection, options).await?)
     }
 
@@ -118,9 +134,11 @@ impl Pooler {
         self.findings.note_lost_statement();
     }
 
-    /// Begins the probe unless it is running or has ended, and gives it the [`MAX_WAIT`] of a
-    /// statement that began at this time. Call this only after the pool has connected, because a
-    /// probe that can't connect is not repeated.
+    /// Starts the probe unless it is running or has ended, and waits for it until [`MAX_WAIT`] is
+    /// over. `statement_began` is the time at which the calling statement began.
+    ///
+    /// Call this only after the pool has connected, because a probe that can't connect is not
+    /// repeated.
     pub(super) async fn probe<DB>(&self, options: &Arc<Options<DB>>, statement_began: Instant)
     where
         DB: Database<Connection: RunStatement + StatementCache>,
@@ -136,8 +154,9 @@ impl Pooler {
         self.wait_for_probe(|began| began + STALL_TIMEOUT).await;
     }
 
-    /// If a pooler has closed the connection although SQLx's cache is off, adds advice to the
-    /// error. The advice has a condition, because PgBouncer gives all its errors the code 08P01.
+    /// Adds advice to the error if it seems to come from a pooler that forbids transactions, which
+    /// the store needs while SQLx's statement cache is off. The advice says "if", because PgBouncer
+    /// gives all its errors the code 08P01, so the cause may be a different one.
     pub(super) fn explain_refusal(&self, error: sqlx::Error) -> sqlx::Error {
         let code = error.as_database_error().and_then(|error| error.code());
         let is_of_pooler = code.is_some_and(|code| code == "08P01");
@@ -157,7 +176,8 @@ impl Pooler {
         DB: Database<Connection: RunStatement + StatementCache>,
     {
         let mut probe = self.probe.lock();
-        // The order of the checks matters, because the task sets `is_probed` before it ends.
+        // Check `is_running` before `is_probed`. The task sets `is_probed` and then ends, so in the
+        // opposite order a task that ends between the two checks would be started again.
         if probe.as_ref().is_some_and(Probe::is_running) || self.is_probed() {
             return;
         }
@@ -184,8 +204,8 @@ impl Pooler {
         *probe = Some(Probe { began, _task: task });
     }
 
-    /// Waits for the end of the probe's task, but only until the deadline that follows from the
-    /// probe's latest beginning.
+    /// Waits until the probe's task ends, or until a deadline. `deadline` computes it from the
+    /// start time of the probe, and is called again each time the probe restarts.
     async fn wait_for_probe(&self, deadline: impl Fn(Instant) -> Instant) {
         let began = self.probe.lock().as_ref().map(|probe| probe.began.clone());
         let Some(mut began) = began else { return };
@@ -231,8 +251,9 @@ impl Probe {
     }
 }
 
-/// Returns whether a pooler loses prepared statements. The answer is `false` if the probe can't
-/// connect, or if SQLx keeps no statements that could be lost.
+/// Runs the probe, and returns true if a pooler loses prepared statements. Returns false if the
+/// probe can't connect, or if SQLx's statement cache is off, so that there are no statements to
+/// lose.
 async fn loses_statements<DB>(
     options: &Options<DB>,
     findings: &Findings,
@@ -240,7 +261,8 @@ async fn loses_statements<DB>(
 where
     DB: Database<Connection: RunStatement + StatementCache>,
 {
-    // With a distant database, one login after the other would miss the deadline.
+    // Open both connections concurrently. With a distant database, opening one after the other
+    // would exceed `DEADLINE`.
     let connect = try_join(options.connect(), options.connect());
     let Ok((mut one, mut other)) = in_time(connect).await? else { return Ok(false) };
     match in_time(findings.ask_about_cache(&mut one, options)).await? {
@@ -268,17 +290,19 @@ where
             return proves_pooler(&error, &mut one).await;
         }
         if in_time(transaction.rollback()).await?.is_err() {
-            // The transaction may have ended early, and then has occupied no backend.
+            // The transaction of `other` may have been ended early. It then did not occupy the
+            // backend, and the test proves nothing.
             return Err(Interruption::Disconnect);
         }
     }
     Ok(false)
 }
 
-/// Returns whether an error of the probing statement comes from a pooler that has lost it.
+/// Returns true if `error` shows that a pooler has lost the [`PROBE`] statement.
 ///
-/// A server also sends an error when it ends a connection. The codes of both kinds overlap, so only
-/// the connection can tell them apart.
+/// A server also sends an error when it closes a connection, and the error codes of the two cases
+/// overlap. So this function pings the connection: a database error on a connection that still
+/// works is attributed to a pooler.
 async fn proves_pooler(
     error: &sqlx::Error,
     connection: &mut impl Connection,
@@ -300,11 +324,12 @@ async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Interruption> {
     }
 }
 
-/// Returns the cause and the next step if PgBouncer has refused a startup parameter with this
-/// message. Its code is that of all its errors.
+/// If `message` says that PgBouncer has rejected a startup parameter, returns an explanation with
+/// advice. The message is compared because PgBouncer uses the same code for all its errors.
 ///
-/// PgBouncer drops each parameter that it is told to ignore. That is harmless only for
-/// `extra_float_digits`, which SQLx sends by itself.
+/// PgBouncer can be told to ignore a parameter, and then drops it. That is harmless only for
+/// `extra_float_digits`, which SQLx sends by itself, so only for this parameter does the advice
+/// suggest it.
 pub(super) fn explanation(message: &str) -> Option<&'static str> {
     let parameter = message.strip_prefix("unsupported startup parameter")?;
     Some(if parameter.ends_with(": extra_float_digits") {

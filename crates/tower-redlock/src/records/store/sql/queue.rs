@@ -1,11 +1,14 @@
-//! Passes a connection that has just answered to the next statement, while the pool is exhausted.
+//! While the pool is exhausted, passes a connection directly from a statement that has succeeded to
+//! the next waiting statement.
 //!
-//! SQLx pings each connection that returns to its pool, which occupies the connection for as long as
-//! a statement does. Only a pool that the store has opened has a queue, because that of an
-//! application may have hooks and other users.
+//! SQLx pings each connection that returns to its pool. The ping is a round trip, so it occupies
+//! the connection for about as long as a statement does. Passing the connection on saves that ping.
+//! The store uses a [`Queue`] only for a pool that it has opened itself, because the application's
+//! pool may have hooks and other users, which the queue would bypass.
 //!
-//! Statements wait here and not in the pool. A statement that got a connection while it waited in
-//! the pool would have to drop its `acquire`, which may just be opening another one.
+//! Statements wait in the `Queue`, and call `Pool::acquire` only when the pool has room for them.
+//! If they waited in `acquire`, a statement that is passed a connection would have to cancel its
+//! `acquire`, which may be in the middle of opening a new connection.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,14 +22,15 @@ use tokio::time::timeout;
 use super::lent::Lent;
 use super::statement::RunStatement;
 
-/// After this many passes, a connection returns to its pool, which closes it if it has reached its
-/// `max_lifetime`.
+/// After a connection has been passed on this many times, it returns to its pool, so that the pool
+/// can close it if it has reached its `max_lifetime`.
 const MAX_PASSES: u32 = 100;
 
 pub(super) struct Queue<DB: Database<Connection: RunStatement>> {
-    /// One permit for each connection that the pool can hand out without a wait for another.
+    /// A semaphore with one permit for each of the pool's `max_connections`. A statement that holds
+    /// a permit can get a connection from the pool without waiting for another statement.
     places: Arc<Semaphore>,
-    /// The statements that wait for a place, the oldest first.
+    /// The statements that wait for a permit or for a passed connection, oldest first.
     waiting: Mutex<VecDeque<oneshot::Sender<Lent<DB>>>>,
 }
 
@@ -36,7 +40,8 @@ impl<DB: Database<Connection: RunStatement>> Queue<DB> {
         Self { places: Arc::new(places), waiting: Mutex::default() }
     }
 
-    /// Waits for a free place in the pool, or for the connection of another statement.
+    /// Waits for a permit of `places`, or until another statement passes on its connection. In the
+    /// first case, the returned [`Lent`] still has to acquire its connection from the pool.
     pub(super) async fn wait(&self, pool: &Pool<DB>) -> Result<Lent<DB>, sqlx::Error> {
         if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
             return Ok(Lent::new(pool, Some(place)));
@@ -71,7 +76,8 @@ impl<DB: Database<Connection: RunStatement>> Queue<DB> {
     fn join(&self) -> oneshot::Receiver<Lent<DB>> {
         let (sender, passed) = oneshot::channel();
         let mut waiting = self.waiting.lock();
-        // In an outage no connection is passed on, so the statements that have left are removed here.
+        // Remove the statements that have stopped waiting. `pass_on` removes them too, but it is
+        // never called during an outage, so the queue would keep growing.
         while waiting.front().is_some_and(oneshot::Sender::is_closed) {
             waiting.pop_front();
         }

@@ -14,10 +14,11 @@ use crate::records::store::readable::DamagedRecord;
 use crate::records::store::record::{Record, unix_now};
 use crate::records::store::{Attempt, Entry, Existing};
 
-/// Selects the columns of an entry, and whether the server is read-only. The SQL comment makes
-/// Pgpool-II send the query to the primary, and has to be at the very start for that. Pgpool-II 4.3
-/// and later ignores its words: any leading comment has this effect, but only while
-/// `allow_sql_comments` is off.
+/// Builds a query that selects the columns of an entry, and whether the server is read-only.
+///
+/// The SQL comment makes Pgpool-II send the query to the primary, and has to be at the very start
+/// of the query for that. In Pgpool-II 4.3 and later, the text of the comment does not matter: any
+/// leading comment has this effect, but only while `allow_sql_comments` is off.
 macro_rules! select {
     ($is_read_only:literal, $from:literal) => {
         concat!(
@@ -50,8 +51,11 @@ const UNFINISHED: &str = select!(
      ORDER BY unfinished_since, id LIMIT $2"
 );
 
-/// Deletes an attempt. The `+ 0` makes PostgreSQL find the row by its id. It would otherwise read the
-/// whole index of unfinished requests if that index was empty when the table was analyzed.
+/// Deletes an in-progress record.
+///
+/// The `+ 0` keeps PostgreSQL from using the index on `unfinished_since`, so that it finds the row
+/// by its id. Otherwise, if that index was empty when the table was last analyzed, the planner
+/// would choose to read the whole index.
 const ABORT: &str = "DELETE FROM idempotency_records \
     WHERE id = $1 AND token = $2 AND unfinished_since + 0 IS NOT NULL";
 
@@ -62,9 +66,10 @@ const ABORT: &str = "DELETE FROM idempotency_records \
 /// it would delete the new row. A row must also have expired by the database's clock, so that an
 /// instance whose clock is far ahead deletes no live records.
 ///
-/// The subquery has to run once, and the rows have to be found by their ids, even if PostgreSQL
-/// expects that no row has expired. So it gets the ids as an array, because with `IN` it may repeat
-/// the subquery for each expired row. The `+ 0` keeps the outer conditions off the index of
+/// The statement also has to stay fast if PostgreSQL's statistics wrongly say that no row has
+/// expired. The subquery should run once, and the rows should then be found by their ids. So for
+/// PostgreSQL, the ids are collected with `= ANY(ARRAY(…))`, because with `IN` it may repeat the
+/// subquery for each expired row. The `+ 0` keeps the outer conditions from using the index on
 /// `expires_at`, through which each batch would read all expired rows.
 macro_rules! delete_expired {
     (now: $database_time:literal, id: $before_ids:literal .. $after_ids:literal) => {
@@ -91,9 +96,13 @@ const DELETE_EXPIRED_ON_SQLITE: &str = delete_expired!(
     id: "IN (" .. ")"
 );
 
-/// Inserts a row. It replaces an existing row that has expired (`$11` is the current time), or that
-/// is an attempt with a token of at most `$12`. If the statement is repeated after a lost reply
-/// (`$13 = 1`), it also replaces its own row, and so reports success.
+/// Builds the statement that writes an entry. It inserts a row, or replaces the existing row in
+/// these cases:
+///
+/// - The row has expired. `$11` is the current time.
+/// - The row is an in-progress record with a token of at most `$12`.
+/// - The statement is retried after a lost reply (`$13 = 1`), and the row is the one that its
+///   earlier try has written. Writing the row again makes the retry report success.
 macro_rules! write_row {
     ($returning:literal) => {
         concat!(
@@ -117,9 +126,11 @@ macro_rules! write_row {
     };
 }
 
-/// Also makes its transaction wait for the disk and for synchronous standbys, if
-/// `synchronous_commit` is off. The setting ends with the transaction, so it needs no round trip, and
-/// reaches no other client of a pooler.
+/// Writes an entry in PostgreSQL.
+///
+/// If `synchronous_commit` is off, the `RETURNING` clause turns it on, so that the commit waits for
+/// the disk and for synchronous standbys. That takes no extra round trip. The setting is local to
+/// the transaction, so it needs no reset, and does not affect other clients of a pooler.
 const WRITE: &str = write_row!(
     " RETURNING CASE current_setting('synchronous_commit') WHEN 'off' \
      THEN set_config('synchronous_commit', 'on', true) END"
@@ -154,7 +165,8 @@ pub(super) fn delete_expired(now: i64, limit: i64) -> Statement {
     delete.number(now).number(limit)
 }
 
-/// Writes an entry. Changes no row if the existing entry must stay.
+/// Returns the statement that writes an entry. It changes no row if the existing entry must not be
+/// replaced.
 pub(crate) fn write(
     id: &RecordId,
     entry: Entry,
@@ -162,8 +174,8 @@ pub(crate) fn write(
     token: Option<FencingToken>,
 ) -> Result<Statement, BoxError> {
     let token = number(token)?;
-    // An existing attempt is replaced if its token is at most this value. Tokens are never
-    // negative, so -1 replaces none.
+    // An existing in-progress record is replaced if its token is at most this value. Tokens are
+    // never negative, so -1 replaces none.
     let max_replaced = match existing {
         Existing::Keep => -1,
         Existing::Replace => token,
@@ -188,8 +200,9 @@ pub(crate) fn write(
             .bytes(attempt.label.encode())
             .bytes(Vec::new())
             .bytes(Vec::new())
-            // An attempt stores `latest_at` in the `kept` column. Stored attempts have it there,
-            // and the other processes of a rolling deployment read and replace it there.
+            // An in-progress record stores `latest_at` in the `kept` column. It can't move to a
+            // column of its own: existing rows have it in `kept`, and during a rolling deployment
+            // older processes read and overwrite it there.
             .number(attempt.latest_at.map_or(0, saturated))
             .number(token)
             .number(saturated(attempt.started_at)),
@@ -204,7 +217,8 @@ pub(super) fn now() -> Result<i64, BoxError> {
     Ok(i64::try_from(unix_now())?)
 }
 
-/// Returns the number of a token in the type of its column.
+/// Converts a fencing token to the value of the `token` column, which is 0 if the lock has no
+/// token.
 fn number(token: Option<FencingToken>) -> Result<i64, BoxError> {
     Ok(token.map_or(Ok(0), |token| i64::try_from(token.get()))?)
 }
@@ -278,9 +292,9 @@ where
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
         let since = u64::try_from(since).map_err(|_| "its `unfinished_since` is negative")?;
         let attempt = Attempt::new(fingerprint, since, expires_at);
-        // In the row of an attempt, the `kept` column holds `latest_at`. In the row of a response,
-        // the column is a flag that says whether the body is stored. So the values 0 and 1 are
-        // never read as times: in an attempt, they mean that `latest_at` is not stored.
+        // In an in-progress record, the `kept` column holds `latest_at`. In a completed record, it
+        // is a flag that says whether the body is stored. So the values 0 and 1 are never read as
+        // times: in an in-progress record, they mean that `latest_at` is not stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
         let label = Label::decode(&row.try_get::<Vec<u8>, _>("headers").unwrap_or_default());
         return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at).with_label(label)));

@@ -1,4 +1,4 @@
-//! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason or has
+//! Runs a statement, and retries it if PostgreSQL has rejected it for a temporary reason or has
 //! closed its connection.
 
 use std::pin::{Pin, pin};
@@ -35,7 +35,7 @@ const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an
                          accepts writes and has this database, because another database lacks the \
                          records";
 
-/// The knowledge about the database that the clones of a store share.
+/// The state that the clones of a store share.
 #[derive(Debug, Default)]
 pub(super) struct StoreState {
     pub(super) pooler: Pooler,
@@ -95,8 +95,11 @@ where
         let is_postgres = connection.is_postgres();
         if is_postgres {
             state.pooler.probe::<DB>(&options, began).await;
-            // Until the probe has ended, a statement runs in a transaction. A pooler that forbids
-            // transactions then closes the connection, which only a first try can afford.
+            // Until the pooler probe has ended, statements run in a transaction, and a pooler that
+            // forbids transactions closes the connection. The first try of a repeatable statement
+            // can risk that, because it is simply retried. `needs_ping` means that the statement is
+            // not repeatable or has already lost a connection, so it waits for the end of the
+            // probe.
             if needs_ping {
                 state.pooler.end_of_probe().await;
             }
@@ -164,7 +167,8 @@ where
     }
 }
 
-/// Puts a connection into `lent`, and returns it.
+/// Acquires a connection, through `queue` if there is one. The connection is stored in `lent`, and
+/// a reference to it is returned.
 async fn acquire<'l, DB: Database<Connection: RunStatement>>(
     lent: &'l mut Lent<DB>,
     pool: &Pool<DB>,
@@ -190,11 +194,12 @@ where
     Ok(answer)
 }
 
-/// Adds up the time for which one statement waits for the database, and closes the idle connections
-/// of its pool after [`SILENCE`].
+/// Adds up the time for which one statement waits for the database. When the total reaches
+/// [`SILENCE`], the idle connections of the pool are closed, because they are probably dead too.
 struct Silence<'p, DB: Database> {
     pool: &'p Pool<DB>,
-    /// `None` if no connections are to be closed any more.
+    /// The time that remains until the idle connections are closed. `None` if they have already
+    /// been closed, or if the database is SQLite.
     left: Option<Duration>,
 }
 
@@ -212,14 +217,15 @@ impl<DB: Database> Silence<'_, DB> {
     }
 }
 
-/// The reason why PostgreSQL has not run a statement, if another run may succeed.
+/// A reason why PostgreSQL has rejected a statement that may succeed if it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
     /// The server is read-only, like an old primary after a failover.
     ReadOnly,
     /// A serialization failure or a deadlock with another transaction.
     Conflict,
-    /// A pooler has sent the statement to a process that has not prepared it.
+    /// A pooler has sent the statement to a PostgreSQL backend whose prepared statements differ
+    /// from those that the connection expects.
     LostStatement,
 }
 
@@ -231,8 +237,8 @@ impl Refusal {
             "40001" | "40P01" => Some(Self::Conflict),
             "26000" | "42P05" => Some(Self::LostStatement),
             // 08P01 is any protocol violation, and poolers also use it for errors with an unknown
-            // outcome. It means a lost statement only if the message names a prepared statement of
-            // SQLx.
+            // outcome. It means a lost prepared statement only if the message names one. The names
+            // that SQLx gives its statements begin with `sqlx_s_`.
             "08P01" if error.message().contains("sqlx_s_") => Some(Self::LostStatement),
             _ => None,
         }

@@ -1,4 +1,4 @@
-//! The file that the URL of a SQLite database names.
+//! Opens or creates the file that a SQLite URL names.
 
 use std::fs::File;
 use std::io;
@@ -8,15 +8,16 @@ use percent_encoding::percent_decode_str;
 use sqlx::AnyPool;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
 
-/// Opens the file. Only `mode=rwc` creates it, because a start in another folder would otherwise
-/// forget all records.
+/// Opens the database file. A missing file is created only if the URL has `mode=rwc`. Otherwise a
+/// service that is started in the wrong directory would silently begin without its records.
 pub(super) async fn connect(
     pool: AnyPoolOptions,
     database: AnyConnectOptions,
 ) -> Result<AnyPool, sqlx::Error> {
     let url = &database.database_url;
     let path = path_in(url.as_str())?;
-    // SQLite itself opens `file::memory:` in memory.
+    // The path `:memory:`, as in `file::memory:`, is not a missing file: SQLite opens an in-memory
+    // database for it.
     let is_missing = path != Path::new(":memory:") && matches!(path.try_exists(), Ok(false));
     let may_create = url.query_pairs().any(|(name, value)| name == "mode" && value == "rwc");
     if is_missing && may_create {
@@ -28,12 +29,14 @@ pub(super) async fn connect(
     }
 }
 
-/// Reads the path as SQLx does, for which the host of a URL is a part of the path.
+/// Extracts the file path from the URL in the way that SQLx does. What looks like a host is a part
+/// of the path, so `sqlite://data/records.db` means `data/records.db`.
 fn path_in(url: &str) -> Result<PathBuf, sqlx::Error> {
     let rest = url.trim_start_matches("sqlite://").trim_start_matches("sqlite:");
     let (path, _parameters) = rest.split_once('?').unwrap_or((rest, ""));
     let path = percent_decode_str(path.trim_start_matches("file:")).decode_utf8_lossy();
-    // SQLite would open a temporary database, which ends with its connection.
+    // For an empty path, SQLite would open a temporary database, which is deleted when its
+    // connection closes.
     if path.trim().is_empty() {
         let fix = "the SQLite URL names no file: write it as sqlite:///var/lib/app/records.db";
         return Err(sqlx::Error::Configuration(fix.into()));
@@ -44,7 +47,8 @@ fn path_in(url: &str) -> Result<PathBuf, sqlx::Error> {
 /// Creates an empty file that only its owner can read, because it will hold responses. SQLite gives
 /// its journals the same permissions.
 ///
-/// Call this only for a missing file: closing a file drops the locks that SQLite holds on it.
+/// Call this only if the file does not exist. On Unix, closing any descriptor of a file releases
+/// all of the process's locks on that file, including those that SQLite holds.
 fn create_for_owner(path: &Path) -> Result<(), sqlx::Error> {
     let mut options = File::options();
     #[cfg(unix)]
@@ -57,7 +61,8 @@ fn create_for_owner(path: &Path) -> Result<(), sqlx::Error> {
     Err(sqlx::Error::Configuration(fix.into()))
 }
 
-/// The cause has the kind `NotFound`, by which `redlock records` gives a reader other advice.
+/// Returns the error for a missing file. Its source has the kind `NotFound`, by which
+/// `redlock records` recognizes the error and omits the advice to create the file.
 fn missing(path: &Path) -> sqlx::Error {
     let fix = format!(
         "the SQLite file {} does not exist: name the file that has the records, or for a new \

@@ -1,4 +1,5 @@
-//! The parameters of a PostgreSQL URL that ask for TLS, and that SQLx ignores.
+//! Derives the `sslmode` of a PostgreSQL URL from `ssl` and `sslrootcert`. Users set these
+//! parameters to ask for TLS, but SQLx does not let them affect the mode.
 
 use std::env;
 
@@ -9,14 +10,16 @@ const MODES: [&str; 6] = ["disable", "allow", "prefer", "require", "verify-ca", 
 /// The values of `ssl` with which other clients leave TLS off.
 const OFF: [&str; 4] = ["false", "0", "no", "off"];
 
-/// The names under which SQLx reads the file of the authorities.
+/// The URL parameters that SQLx accepts for the file of certificate authorities (CAs).
 pub(super) const ROOT: [&str; 3] = ["sslrootcert", "ssl-root-cert", "ssl-ca"];
 
-/// The value of [`ROOT`] with which libpq trusts the authorities of the system.
+/// The value of a [`ROOT`] parameter that tells libpq to trust the CAs of the system.
 const SYSTEM: &str = "system";
 
-/// SQLx always trusts the authorities of the system, and adds those of a file. Without a file in the
-/// URL, it takes that of `PGSSLROOTCERT`.
+/// An empty CA file, which makes SQLx trust only the CAs of the system.
+///
+/// SQLx always trusts the CAs of the system, and adds those of a file. If the URL names no file,
+/// SQLx reads the one in `PGSSLROOTCERT`. Naming an empty file in the URL overrides that variable.
 pub(super) const EMPTY_FILE: &str = if cfg!(windows) { "NUL" } else { "/dev/null" };
 
 /// Sets the `sslmode` that `ssl` and `sslrootcert` ask for. SQLx alone would accept any
@@ -28,12 +31,13 @@ pub(super) fn apply(database: &mut AnyConnectOptions) {
     let Some(mode) = implied_mode(&parameters, variable) else { return };
     if is_root_of_system(&parameters, variable) {
         parameters.retain(|(name, _)| !ROOT.contains(&name.as_str()));
-        // With its feature `tls-native-tls`, SQLx refuses an empty file, so that is the last resort.
+        // With its `tls-native-tls` feature, SQLx rejects an empty file. So name one only if
+        // `PGSSLROOTCERT` has to be overridden.
         if env::var_os("PGSSLROOTCERT").is_some() {
             parameters.push((ROOT[0].into(), EMPTY_FILE.into()));
         }
     }
-    // SQLx would log that it ignores `ssl`.
+    // Remove `ssl`, because SQLx would log it as an unknown parameter.
     parameters.retain(|(name, _)| name != "ssl");
     url.query_pairs_mut().clear().extend_pairs(parameters).append_pair("sslmode", mode);
 }
@@ -43,21 +47,24 @@ fn implied_mode(
     variable: impl Fn(&str) -> Option<String>,
 ) -> Option<&'static str> {
     let mode = match last(parameters, &["sslmode", "ssl-mode"]) {
-        // SQLx refuses an unknown mode in the URL, and ignores one in the variable.
+        // Treat an unknown mode as SQLx does. If it is in the URL, leave the URL unchanged, so that
+        // SQLx rejects it. If it is in `PGSSLMODE`, ignore it.
         Some(mode) => Some(known_mode(mode)?),
         None => variable("PGSSLMODE").and_then(|mode| known_mode(&mode)),
     };
-    // Whoever names the authorities of the system expects a verified connection. libpq refuses each
-    // weaker mode with that value, and `disable` is the way out for a local database.
+    // A user who sets `sslrootcert=system` expects a verified connection, and libpq rejects each
+    // weaker mode with that value. Only an explicit `disable` is respected, so that a local
+    // database without TLS can still be used.
     if is_root_of_system(parameters, &variable) && mode != Some("disable") {
         return Some("verify-full");
     }
     let mode = mode.or_else(|| mode_of_ssl(last(parameters, &["ssl"])?));
     let has_root = last(parameters, &ROOT).is_some_and(|root| !root.is_empty());
-    // A file in the variable may be meant for another database, so it does not turn TLS on.
+    // A file in `PGSSLROOTCERT` may be meant for another database. So it upgrades `require`, but
+    // does not turn TLS on if no mode is set.
     let has_root_variable = variable("PGSSLROOTCERT").is_some_and(|root| !root.is_empty());
-    // `verify-ca` would not do, because SQLx also trusts the public authorities, from which anybody
-    // gets a certificate for some host.
+    // Use `verify-full`, because `verify-ca` does not check the host name. SQLx also trusts the
+    // public CAs, from which anybody can get a certificate for a host of their own.
     match mode {
         None if has_root => Some("verify-full"),
         Some("require") if has_root || has_root_variable => Some("verify-full"),

@@ -13,7 +13,7 @@ use super::row::{Stored, stored};
 
 pub(super) type SqlFuture<'a, T> = BoxFuture<'a, Result<T, sqlx::Error>>;
 
-/// A statement with its arguments. It can be run again after the database has refused it.
+/// A SQL statement with its arguments. It owns the arguments, so that it can be retried.
 #[derive(Clone)]
 #[expect(unnameable_types, reason = "a sealed trait has a method with this type")]
 pub struct Statement {
@@ -82,8 +82,8 @@ impl Statement {
         self.with(Argument::Bytes(bytes.into()))
     }
 
-    /// Allows this write to be repeated after a lost connection. It adds a parameter that is 0 at
-    /// first, and 1 once a previous try may have succeeded.
+    /// Allows this write to be retried after a lost connection. It binds one more parameter, which
+    /// is 0 in the first try. `mark_repeated` sets it to 1 if an earlier try may have been applied.
     pub(super) fn repeatable(self) -> Self {
         self.with(Argument::IsRepeated(false))
     }
@@ -153,10 +153,10 @@ impl fmt::Debug for Statement {
 #[derive(Clone, Copy, Debug)]
 #[expect(unnameable_types, reason = "a sealed trait has a method with this type")]
 pub enum Preparation {
-    /// The connection keeps the statement, so that later runs need a single round trip.
+    /// The connection caches the prepared statement, so that later runs need a single round trip.
     Kept,
-    /// The statement has no name and is run once. Behind a pooler, such a statement needs a
-    /// transaction.
+    /// The statement is unnamed, and is prepared again for each run. Behind a pooler it needs a
+    /// transaction, so that it is prepared and executed on the same PostgreSQL backend.
     Once,
 }
 
@@ -184,10 +184,11 @@ impl StatementResult {
 pub trait RunStatement: Send {
     fn is_postgres(&self) -> bool;
 
-    /// Returns how to prepare a statement in the application's transaction. If the connection has
-    /// no cached statements, the application may have turned the cache off because a pooler loses
-    /// prepared statements. In that case, the store does not keep its own prepared statement
-    /// either.
+    /// Returns how to prepare a statement that runs in the application's own transaction.
+    ///
+    /// If the connection has no cached statements, the application may have turned the cache off
+    /// because a pooler loses prepared statements. In that case the result is
+    /// [`Preparation::Once`], so that the store does not rely on a cached statement either.
     fn preparation(&self) -> Preparation;
 
     fn run(

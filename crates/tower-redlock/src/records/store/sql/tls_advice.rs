@@ -1,5 +1,5 @@
-//! Adds the file or the way out to the errors of a TLS connection to PostgreSQL. SQLx and rustls
-//! name neither.
+//! Adds advice to the errors of a TLS connection to PostgreSQL. The messages of SQLx and rustls say
+//! neither which file is at fault, nor how to fix the problem.
 
 use std::{env, fmt, fs, io};
 
@@ -7,7 +7,8 @@ use sqlx::any::AnyConnectOptions;
 
 use super::ssl_mode::{EMPTY_FILE, ROOT};
 
-/// A longer value is more likely to be an encoded key than the path of a file.
+/// The length of the longest path that an error message quotes. A longer value is more likely to be
+/// an encoded private key than a path.
 const MAX_QUOTED_PATH: usize = 150;
 
 const WITHOUT_TLS: &str = "the URL or `PGSSLMODE` asks for TLS, as `sslrootcert` and \
@@ -28,8 +29,9 @@ const UNVERIFIABLE: &str = "the server's certificate is that of an authority, as
 
 const OUT_OF_DATE: &str = "renew the server's certificate, or correct the clock of this machine";
 
-/// Adds advice to an error of TLS, and keeps its variant. Other errors are returned unchanged.
-/// `database` has the URL that SQLx got, after `ssl_mode::apply`.
+/// Adds advice to a TLS error, and keeps its `sqlx::Error` variant. Other errors are returned
+/// unchanged. `database` must have the URL that SQLx connected with, as `ssl_mode::apply` has
+/// changed it.
 pub(super) fn with_tls_advice(error: sqlx::Error, database: &AnyConnectOptions) -> sqlx::Error {
     let advised = match &error {
         sqlx::Error::Io(cause) => {
@@ -43,7 +45,8 @@ pub(super) fn with_tls_advice(error: sqlx::Error, database: &AnyConnectOptions) 
     advised.unwrap_or(error)
 }
 
-/// SQLx has no types for these errors.
+/// Returns advice if the server or this build of SQLx has no TLS support. The message is compared,
+/// because SQLx has no types for these errors.
 fn for_missing_tls(message: &str) -> Option<&'static str> {
     if message.contains("server does not support TLS") {
         return Some(WITHOUT_TLS);
@@ -51,7 +54,9 @@ fn for_missing_tls(message: &str) -> Option<&'static str> {
     message.contains("built without TLS support").then_some(WITHOUT_FEATURE)
 }
 
-/// Goes by the message of rustls, because the application's features of SQLx choose the TLS library.
+/// Returns advice if rustls has rejected the server's certificate. It compares the message instead
+/// of downcasting the error, because the application chooses the TLS library through its features
+/// of SQLx.
 fn for_certificate(error: &io::Error, database: &AnyConnectOptions) -> Option<String> {
     let message = error.to_string();
     let problem = message.strip_prefix("invalid peer certificate")?;
@@ -80,7 +85,9 @@ fn for_unknown_authority(database: &AnyConnectOptions) -> String {
     }
 }
 
-/// Finds the file that has caused `error`, by reading the files again in the order of SQLx.
+/// If `error` comes from reading a certificate or key file, returns advice that names the file. The
+/// error has no path, so this reads the files again, in the same order as SQLx, until one fails in
+/// the same way.
 fn for_file(error: &io::Error, database: &AnyConnectOptions) -> Option<String> {
     let mode = Setting::in_url(database, &["sslmode"]).map(|mode| mode.value);
     let mode = mode.as_deref().unwrap_or("prefer");
@@ -96,8 +103,8 @@ fn for_file(error: &io::Error, database: &AnyConnectOptions) -> Option<String> {
     Some(format!("can't read {file}: correct the path, or the permissions of the file"))
 }
 
-/// A parameter of the URL, or the environment variable that stands in for it. `Display` describes
-/// the file that it names.
+/// A parameter of the URL, or the environment variable that applies if the URL lacks the parameter.
+/// `Display` describes the file that the setting names.
 struct Setting {
     name: String,
     value: String,
@@ -118,7 +125,8 @@ impl Setting {
         })
     }
 
-    /// Returns `None` if only the authorities of the system count.
+    /// Returns the setting that names a file of certificate authorities (CAs), or `None` if only
+    /// the CAs of the system are trusted.
     fn authorities(database: &AnyConnectOptions) -> Option<Self> {
         Self::find(database, &ROOT, "PGSSLROOTCERT").filter(|file| file.value != EMPTY_FILE)
     }
@@ -132,8 +140,8 @@ impl Setting {
         fs::read(&self.value).is_err_and(|own| own.kind() == error.kind())
     }
 
-    /// Whether the value may be a private key, or may contain the password because of a typo, as in
-    /// `sslrootcert=ca.pem?password=secret`.
+    /// Returns true if the value must not be quoted. It may be a private key, or may contain the
+    /// password because of a typo, as in `sslrootcert=ca.pem?password=secret`.
     fn may_have_secret(&self) -> bool {
         self.value.contains(['=', '@', '\n'])
             || self.value.contains("-----")

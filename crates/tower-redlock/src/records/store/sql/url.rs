@@ -1,4 +1,4 @@
-//! URLs of databases.
+//! Checks database URLs, and keeps their passwords out of error messages.
 
 use super::{connecting, pooler};
 
@@ -6,14 +6,16 @@ pub(super) fn is_postgres(url: &str) -> bool {
     url.starts_with("postgres")
 }
 
-/// Fails unless the scheme is that of PostgreSQL or SQLite. SQLx would report another scheme as a
-/// missing driver, although no feature can add one that the store works with.
+/// Fails unless the URL has a PostgreSQL or SQLite scheme. SQLx would report any other scheme as a
+/// missing driver. That would be misleading, because the store supports no other database,
+/// whichever drivers are enabled.
 pub(super) fn check_scheme(url: &str) -> Result<(), sqlx::Error> {
     let (scheme, _) = url.trim_start().split_once(':').unwrap_or_default();
     if matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql" | "sqlite") {
         return Ok(());
     }
-    // The error does not quote the scheme, which may be a part of the login in a mistyped URL.
+    // The error does not quote the scheme, which may be a part of the credentials in a mistyped
+    // URL.
     let fix = "the URL of `SqlRecords` has to begin with postgres://, postgresql:// or sqlite://";
     Err(sqlx::Error::Configuration(fix.into()))
 }
@@ -26,11 +28,12 @@ pub(super) fn is_sqlite_in_memory(url: &str) -> bool {
     })
 }
 
-/// Replaces each error of a connection to PostgreSQL that may quote a part of its URL.
+/// If an error from connecting to PostgreSQL may quote a part of the URL, replaces it with an error
+/// that does not.
 ///
-/// When PostgreSQL or SQLx refuses a user, a database or a parameter, the error quotes that value.
-/// A typo can make the password a part of such a value. In `postgres:/app:secret@host/shop`,
-/// everything after the first slash is the name of the database.
+/// When PostgreSQL or SQLx rejects a user, a database or a parameter, the error quotes that value.
+/// A typo can make the password a part of such a value. For example, in
+/// `postgres:/app:secret@host/shop`, everything after the first slash is the name of the database.
 pub(super) fn without_password(error: sqlx::Error) -> sqlx::Error {
     let cause = match &error {
         sqlx::Error::Database(refusal) => match pooler::explanation(refusal.message()) {
