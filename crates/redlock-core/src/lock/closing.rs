@@ -1,9 +1,9 @@
-//! The locks that are held when a `Redlock` is closed.
+//! What happens to the locks that are still held when a `Redlock` is closed by `Redlock::shutdown`.
 //!
-//! Closing tells each holder that its lock is lost, but that does not stop a thread or a task that
-//! the holder has spawned. If the key were released, another process could work at the same time.
-//! So a key whose work may still be running is kept: it is renewed for as long as its guard exists,
-//! and then left to expire.
+//! Closing tells each holder that its lock is lost, but that does not cancel a thread or a task
+//! that the holder has spawned. If the key were released, another process could get the lock while
+//! that work still runs. So a key whose work may still be running is *kept*: the watchdog thread
+//! renews it for as long as its guard exists, and the key is then left to expire.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use crate::protocol::votes::Majority;
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
     count: AtomicUsize,
-    /// Kept keys that the standby has to renew, and has not picked up yet.
+    /// Kept keys that the watchdog thread has to renew, and has not taken from this list yet.
     to_renew: Mutex<Vec<KeptKey>>,
     are_renewed: AtomicBool,
 }
 
 impl KeptKeys {
-    /// The number of keys that were left to expire since the last call.
+    /// Returns the number of keys that were left to expire since the last call, and resets it.
     pub(crate) fn take_count(&self) -> usize {
         self.count.swap(0, Ordering::AcqRel)
     }
 
-    /// Whether any kept key was given to the standby for renewal. If so, the standby's connections
-    /// must stay open.
+    /// True if any kept key was given to the watchdog thread for renewal. The connections of the
+    /// watchdog thread must then stay open.
     pub(crate) fn are_renewed(&self) -> bool {
         self.are_renewed.load(Ordering::Acquire)
     }
@@ -43,8 +43,8 @@ impl KeptKeys {
         take(&mut self.to_renew.lock())
     }
 
-    /// [Releases](HeldLock::release) a lock. If its key is kept, the lock ends in this process
-    /// only.
+    /// [Releases](HeldLock::release) a lock. If its key is kept, the lock is only marked as
+    /// released in this process, and nothing is sent to the servers.
     pub(super) fn release(&self, lock: &HeldLock) -> Option<LeaseState> {
         if !lock.is_kept() {
             return lock.release();
@@ -66,14 +66,14 @@ impl KeptKeys {
 pub(super) struct KeptKey {
     lock: Arc<HeldLock>,
     /// The validity of the key on the servers. It is separate from `lock.validity`, which closing
-    /// has ended to stop the holder.
+    /// has marked as lost to tell the holder to stop its work.
     validity: Validity,
 }
 
 impl KeptKey {
-    /// Renews the key until its guard is gone or the key is lost. It runs on the standby, because
-    /// the application's runtime usually ends right after closing, while the process waits for the
-    /// thread that owns the guard.
+    /// Renews the key until its guard is dropped or the key is lost. This runs on the watchdog
+    /// thread, because the application's runtime usually ends right after closing, while the
+    /// process may still be waiting for the thread that owns the guard.
     pub(super) async fn renew(self) {
         let Self { lock, mut validity } = self;
         let config = &lock.config;
@@ -104,15 +104,15 @@ impl HeldLock {
             && self.state() == LeaseState::Lost(LostReason::Closed)
     }
 
-    /// Marks the lock so that its key is left to expire if the `Redlock` is closed while the lock is
-    /// held, even if its holder then releases it.
+    /// Marks the lock so that its key is left to expire if the `Redlock` is closed while the lock
+    /// is held, even if its holder then releases it.
     pub(crate) fn keep_on_close(&self) {
         self.is_kept_on_close.store(true, Ordering::Release);
     }
 }
 
-/// Locks that ended because their `Redlock` was closed. Dropping this value keeps the keys that
-/// their holders have not released.
+/// Locks that ended because their `Redlock` was closed. When this value is dropped, each lock that
+/// its holder has not released yet becomes a kept key.
 #[derive(Debug)]
 pub(crate) struct EndedLocks {
     pub(super) locks: Vec<Arc<HeldLock>>,

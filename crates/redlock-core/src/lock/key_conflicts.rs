@@ -27,7 +27,8 @@ impl KeyConflicts {
         Self { key_prefix, logged: Mutex::default() }
     }
 
-    /// Logs a warning if a server refuses the key because it holds data of another type there.
+    /// Logs a warning if a server rejected a command on the key because the key holds data of
+    /// another type (`WRONGTYPE`).
     pub(crate) fn find_other_types(&self, full_key: &Key, servers: &[ServerReport]) {
         let servers = addresses(servers, ServerReport::is_occupied);
         if !servers.is_empty() && self.is_new(full_key) {
@@ -40,7 +41,7 @@ impl KeyConflicts {
         }
     }
 
-    /// Logs a key whose value is not a token and never expires.
+    /// Logs a warning if, on any server, the key has a value that is not a token and never expires.
     pub(crate) fn find_values(&self, full_key: &Key, servers: &[ServerReport]) {
         let servers = addresses(servers, |server| is_foreign_for_ever(&server.answer));
         if !servers.is_empty() && self.is_new(full_key) {
@@ -53,8 +54,8 @@ impl KeyConflicts {
         }
     }
 
-    /// Remembers the key, and returns whether to log a warning about it. A key is logged only the
-    /// first time, and only until `MAX_KEYS` keys were logged.
+    /// Remembers the key, and returns `true` if a warning about it should be logged. Each key is
+    /// logged only once, and no further keys are logged after the first `MAX_KEYS`.
     fn is_new(&self, full_key: &Key) -> bool {
         let mut logged = self.logged.lock();
         if logged.len() >= MAX_KEYS || !logged.insert(full_key.process_hash()) {
@@ -69,7 +70,7 @@ impl KeyConflicts {
     }
 }
 
-/// Whether the value under the key is not a token and never expires. Pass only answers of commands
+/// True if the value under the key is not a token and never expires. Pass only answers of commands
 /// that read the value. The answer to a denied `SET NX` also has no label and no remaining time,
 /// and would be mistaken for such a value.
 pub(crate) fn is_foreign_for_ever(answer: &ServerAnswer) -> bool {

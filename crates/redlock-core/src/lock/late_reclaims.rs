@@ -1,12 +1,15 @@
-//! Keeps a reclaim of the standby from outliving the release of its lock.
+//! Prevents a late renewal by the watchdog thread from setting the key of a released lock again.
 //!
-//! The reclaim and the release use different connections, so the reclaim may arrive last and set
-//! the key again. Nobody could then lock the key until it expires. So while a reclaim may still
-//! arrive, the release is also sent behind it, on the standby's connection.
+//! In a group of one server, the watchdog thread renews with a *reclaim* ([`Op::Reclaim`]), which
+//! sets a missing key again if the server is in quarantine. The reclaim and the release use
+//! different connections, so the reclaim may arrive last and set the deleted key again. Nobody
+//! could then lock the key until it expires. So while a reclaim may still arrive, a second release
+//! is sent behind it, on the watchdog thread's connection.
 //!
 //! A late reclaim can still block the key for one TTL in these cases:
 //!
-//! - The lock was handed off by its token, so another process may hold the key under that token.
+//! - The lock was handed off to another process by its token. No release is sent then, because the
+//!   other process may hold the key under that token.
 //! - The process ends without `shutdown`, or before the end of the lock's `min_hold`.
 
 use std::sync::Arc;
@@ -30,14 +33,16 @@ struct ReclaimRounds {
 }
 
 impl LateReclaims {
-    /// Records a renewal of the standby, if it is a reclaim.
+    /// Records a renewal by the watchdog thread if it is a reclaim, and forgets the reclaims that
+    /// can't run any more.
     pub(super) fn note(&self, renewal: &Arc<Round>, now: Moment) {
         let mut state = self.0.lock();
         state.reclaims.push(Arc::clone(renewal));
         state.reclaims.retain(|reclaim| may_still_run(reclaim, now));
     }
 
-    /// Enqueues a release behind the reclaims that may still run, if there are any.
+    /// If any reclaim may still run, enqueues a release behind it, on the watchdog thread's
+    /// connection.
     pub(super) fn undo(&self, claim: &Claim, clock: &dyn Clock) {
         let mut state = self.0.lock();
         if state.reclaims.iter().any(|reclaim| may_still_run(reclaim, clock.now())) {
@@ -53,11 +58,13 @@ impl LateReclaims {
     }
 }
 
-/// Whether a renewal is a reclaim that the server has neither run nor refused, as far as this
+/// True if `renewal` is a reclaim that the server has neither run nor rejected, as far as this
 /// process knows.
 ///
-/// A reclaim whose reply was lost counts until one TTL after the end of the lease that it was to
-/// renew. Otherwise one stall would make the release of a long-lived lock depend on the standby.
+/// If a reclaim has timed out or failed, the server may still run it. This function assumes so only
+/// until one TTL after the end of the lease that the reclaim was meant to renew. Otherwise, after a
+/// single stall, the release of a long-lived lock would depend on the watchdog thread however much
+/// later it came.
 fn may_still_run(renewal: &Round, now: Moment) -> bool {
     let Op::Reclaim { ttl, lease_end } = renewal.request.op else { return false };
     let is_open = |answer: &ServerAnswer| match answer {
@@ -84,7 +91,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const MILLISECOND: Duration = Duration::from_millis(1);
 
-    /// A lock on a single server, which has since lost its data and is in quarantine.
+    /// Acquires a lock on a single server, and then lets that server lose its data and enter
+    /// quarantine.
     async fn lock_in_quarantine() -> (Redlock, SimulatedServer, Guard) {
         let cluster = Cluster::new(1);
         let redlock = cluster.redlock();
@@ -96,8 +104,8 @@ mod tests {
         (redlock, server, guard)
     }
 
-    /// Enqueues a reclaim as the standby does. The first one has to connect, so a release overtakes
-    /// it.
+    /// Enqueues a reclaim as the watchdog thread does. The first reclaim has to open a connection,
+    /// so a release that is sent right after it arrives first.
     fn reclaim(guard: &Guard) -> JoinHandle<Majority> {
         let lock = &guard.lease().0;
         let now = lock.config.clock.now();
@@ -125,9 +133,10 @@ mod tests {
         assert_eq!(reclaim(&guard).await.unwrap(), Majority::Yes);
 
         let reclaim = reclaim(&guard);
-        // The standby reads the state of the server first.
+        // The watchdog thread reads the state of the server first.
         sleep(MILLISECOND).await;
-        // The reclaim arrives just after its deadline, before a new connection can kill the old one.
+        // The reclaim arrives just after its deadline, before a new connection can kill the old
+        // connection.
         server.deliver_late(49 * MILLISECOND);
         assert_eq!(reclaim.await.unwrap(), Majority::Undecided);
         server.delay(Duration::ZERO);

@@ -1,11 +1,15 @@
 //! Stores and begins `min_hold`, the minimum time for which a key stays locked.
 //!
-//! If `min_hold` is at most `max_ttl`, the acquisition simply uses a TTL that covers it. A longer
-//! `min_hold`, called a *long hold*, can't be the TTL of the acquisition, because no lease may
-//! outlast a quarantine. So a second command sets the key's TTL to `min_hold`, while the lease
-//! keeps its short TTL. Renewals keep that long TTL, because in the default mode they never shorten
-//! the TTL of a key. A server that loses the key forgets the long hold, but its quarantine still
-//! protects the lease.
+//! If `min_hold` is at most `max_ttl`, the acquisition simply uses a TTL that covers it.
+//!
+//! A `min_hold` above `max_ttl` (`long_hold` in identifiers) can't be the TTL of the acquisition,
+//! because no lease may outlast a quarantine. So a second command sets the key's TTL to `min_hold`,
+//! while the lease keeps its short TTL. Renewals leave the long TTL in place, because in the
+//! default mode they never shorten the TTL of a key.
+//!
+//! For example, with a `min_hold` of one hour and a TTL of 10 s, the key is acquired for 10 s and
+//! then set to expire in an hour. The holder still has to renew its lease of 10 s. If a server
+//! loses the key, it forgets the rest of the hour, but its quarantine still protects the lease.
 
 use std::time::Duration;
 
@@ -16,17 +20,19 @@ use crate::lock::held::HeldLock;
 use crate::protocol::validity::{LeaseState, LostReason};
 use crate::protocol::votes::Majority;
 
-/// The number of attempts to store a long hold, and the pause between them.
+/// The largest number of tries to store a `min_hold` above `max_ttl`, and the pause between two
+/// tries.
 const MAX_TRIES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl HeldLock {
-    /// Sets the key's TTL to `min_hold` on a majority, if `min_hold` exceeds `max_ttl`. Call this
-    /// before the work begins. If the hold were stored only with the release, a process that is
-    /// killed during the job would leave only its short lease, and the job could run twice
-    /// (`model --mutant M101`).
+    /// If `min_hold` is above `max_ttl`, sets the key's TTL to `min_hold` on a majority of the
+    /// servers. Call this before the work begins. If the long TTL were set only at the release, a
+    /// process that is killed during the job would leave a key with only the short TTL of its
+    /// lease, and the job could run twice (`model --mutant M101`).
     ///
-    /// Until the hold [begins](Self::begin_min_hold), a release frees the key at once.
+    /// Until [`begin_min_hold`](Self::begin_min_hold) is called, a release still frees the key at
+    /// once.
     pub(crate) async fn store_long_hold(&self, min_hold: Duration) -> Result<(), LockError> {
         if !self.config.is_long_hold(min_hold) {
             return Ok(());
@@ -58,8 +64,8 @@ impl HeldLock {
         }
     }
 
-    /// Begins `min_hold`: the key stays locked for at least this time from now on. A long hold must
-    /// have been stored.
+    /// Starts `min_hold`: from now on, the key stays locked for at least this time. If `min_hold`
+    /// is above `max_ttl`, [`store_long_hold`](Self::store_long_hold) must have succeeded first.
     pub(crate) fn begin_min_hold(&self, min_hold: Duration) {
         let mut validity = self.validity.lock();
         let now = self.config.clock.now();

@@ -1,10 +1,13 @@
-//! The timers of all held locks, in the order in which the renewer and the standby need them.
+//! The timers of all held locks, in two sorted queues: one for the renewer, and one for the
+//! watchdog thread.
 //!
-//! One order can't serve both. While a renewal is in flight, the renewer has nothing to do until
-//! the lease ends, but the standby has to step in long before.
+//! One queue can't serve both, because they handle the same lock at different times. For example,
+//! while a renewal is in flight, the renewer has nothing to do until the lease ends, but the
+//! watchdog thread has to send its own renewal long before that.
 //!
-//! Most locks are released long before their first timer. So a new lock is sorted into the two
-//! orders only when one of them is read, which happens at its first timer at the latest.
+//! Most locks are released long before their first timer, so sorting each new lock at once would be
+//! wasted work. A new lock is inserted into the two queues only when one of the queues is read,
+//! which happens at the lock's first timer at the latest.
 
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -16,8 +19,8 @@ use tokio::task::yield_now;
 use crate::clock::{Clock, Moment};
 use crate::lock::held::{HeldLock, LockTimers};
 
-/// The largest number of timers that the renewer or the standby handles before it reads answers and
-/// lets other tasks run. Their renewals fill one batch.
+/// The largest number of timers that the renewer or the watchdog thread handles before it reads
+/// answers and lets other tasks run. This many renewals fill one batch of commands.
 const TIMERS_PER_TURN: usize = 512;
 
 #[derive(Debug, Default)]
@@ -29,8 +32,8 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Replaces the timers of a lock. The caller still has a reference to the lock, so removing its
-    /// timers never runs its destructor.
+    /// Replaces the timers of a lock. The caller still has a reference to the lock, so removing the
+    /// lock from the queues never runs its destructor.
     pub(super) fn set(&mut self, lock: &Arc<HeldLock>, new: LockTimers) {
         let mut entry = lock.entry.lock();
         let old = replace(&mut entry.timers, new);
@@ -51,13 +54,15 @@ impl Timers {
         self.unsorted.is_empty() && self.due.0.is_empty()
     }
 
-    /// The locks that are held, or whose release was put off, by [`LockTimers::due`].
+    /// Returns the renewer's queue, sorted by [`LockTimers::due`]. It has all locks that are held,
+    /// or whose release is deferred until the end of `min_hold`.
     pub(super) fn due(&mut self) -> &TimerQueue {
         self.sort();
         &self.due
     }
 
-    /// The locks that are renewed, by [`LockTimers::overdue`].
+    /// Returns the watchdog thread's queue, sorted by [`LockTimers::overdue`]. It has the locks
+    /// that need renewal.
     pub(super) fn overdue(&mut self) -> &TimerQueue {
         self.sort();
         &self.overdue
@@ -73,7 +78,7 @@ impl Timers {
     }
 }
 
-/// Locks by the time of one of their timers, and by their id.
+/// Locks, sorted by the time of one of their timers, and then by their id.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue(BTreeMap<(Moment, u64), Arc<HeldLock>>);
 
@@ -107,8 +112,9 @@ impl TimerQueue {
 }
 
 /// Lets other tasks and I/O run if the `next` timer has elapsed already. During an outage, renewals
-/// are refused without any wait. A loop that is behind its timers would then never leave its
-/// thread, on which the lanes have to reconnect.
+/// fail at once, without waiting for I/O. A loop that is behind on its timers would then never
+/// yield its thread, and the tasks that have to reconnect to the servers could not run on that
+/// thread.
 pub(super) async fn yield_if_behind(clock: &dyn Clock, next: Moment) {
     if next <= clock.now() {
         yield_now().await;

@@ -13,7 +13,8 @@ use crate::node::round::Round;
 use crate::panic::try_log;
 use crate::protocol::votes::Tally;
 
-/// The shortest time between two warnings. A cache may delete the lock of every request.
+/// The shortest time between two warnings. Without it, a cache that shares the server and deletes
+/// the key of every lock would cause a warning for each request.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Remembers when a `Redlock` has last warned about such a loss.
@@ -32,7 +33,8 @@ impl UnnoticedLosses {
         }
     }
 
-    /// Returns whether to log a warning, and if so, stores `now` as the time of the last warning.
+    /// Returns `true` if a warning may be logged now, and then stores `now` as the time of the last
+    /// warning.
     fn is_due(&self, now: Moment) -> bool {
         let mut last_warning = self.last_warning.lock();
         let is_due = last_warning.is_none_or(|last| now.since(last) >= WARNING_INTERVAL);
@@ -43,8 +45,8 @@ impl UnnoticedLosses {
     }
 }
 
-/// Whether the key lacked the token, although it can't have expired, and no other command of this
-/// lock can have freed it.
+/// True if the release found the key without our token, although the lease had not expired, and no
+/// other command of this lock can have freed the key.
 fn was_lost(lock: &HeldLock, release: &Round) -> bool {
     let may_have_freed_it = lock.has_other_release() || release.has_uncounted_grant();
     if may_have_freed_it || !release.inspect(Tally::lacks_our_token) {
@@ -64,7 +66,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// The thread of the holder may pause between its release and its look at the answers.
+    /// The holder's thread may be paused after the release, and read the answers only after the key
+    /// has expired at the end of `min_hold`.
     #[tokio::test(start_paused = true)]
     async fn a_key_that_is_gone_at_the_end_of_min_hold_is_no_loss() {
         for (min_hold, is_loss) in [(Duration::ZERO, true), (SECOND, false)] {
@@ -99,7 +102,8 @@ mod tests {
             let reclaim = lock.claim.renew_on_watchdog(lock.config.ttl, lease_end, safety);
             lock.late_reclaims.note(&reclaim, now);
 
-            // The release of the holder is slow, so that of the standby overtakes it.
+            // The holder's release is delayed, so the release on the watchdog thread's connection
+            // arrives first.
             cluster.server(0).deliver_late(SECOND / 50);
             lock.release();
 

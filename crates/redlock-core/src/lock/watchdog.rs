@@ -1,18 +1,23 @@
-//! The standby: it renews leases while the application blocks its runtime, renews
-//! [kept keys](super::closing), and ends [waits that last too long](crate::node::round::limit).
+//! The *watchdog thread*, which renews leases while the application blocks its runtime. It also
+//! renews the [keys that are kept after a shutdown](super::closing), and ends [waits for votes that
+//! last too long](crate::node::round::limit). The thread's name is `redlock-standby`.
 //!
-//! A handler that blocks its thread also stops the [renewer](super::renewal_schedule), or the task
-//! of a connection. So the standby has its own thread and its own connections, on which it renews a
-//! lease whose renewal is overdue. Like the renewer, it sets the key again if the only server of a
-//! group has lost its data. Acquisitions never use these connections, because a release has to
-//! follow its acquisition on the same connection. A release uses them only to
-//! [follow a renewal](super::late_reclaims) that may arrive late.
+//! A handler that blocks its thread can also block the [renewer](super::renewal_schedule), or the
+//! task that drives a connection. The lock would then expire while the handler still works. So the
+//! watchdog thread has its own runtime and its own connections, on which it renews any lease whose
+//! renewal is overdue. For example, the renewer renews a lease of 10 s after about 3 s. If no
+//! renewal is confirmed after about 5 s, the watchdog thread sends one. Like the renewer, it sets
+//! the key again if the only server of a group has lost its data.
 //!
-//! The standby connects as soon as this process holds its first lock with renewal, and stays
-//! connected. Connecting only when a renewal is overdue could fail, because by then the server may
-//! accept no more clients, or the process may have no file descriptor left. The standby
-//! [connects later](crate::node::lane::watchdog_delay) only to a server that is slow to accept
-//! connections.
+//! Acquisitions never use the watchdog thread's connections, because a release has to follow its
+//! acquisition on the same connection. A release uses them only to [follow a
+//! renewal](super::late_reclaims) that may arrive late.
+//!
+//! The watchdog thread connects as soon as this process holds its first lock with renewal, and
+//! stays connected. Connecting only when a renewal is overdue could fail, because by then the
+//! server may accept no more clients, or the process may have no file descriptor left. As an
+//! exception, it [connects later](crate::node::lane::watchdog_delay) to a server that is slow to
+//! accept connections.
 
 use std::mem::DropGuard;
 use std::mem::replace;
@@ -34,20 +39,21 @@ use crate::node::round::limit::RoundLimit;
 use crate::panic::{caught, restarted};
 use crate::tasks::reporter;
 
-/// How long the standby's thread pauses before it starts again after a panic, such as one in the
+/// How long the watchdog thread pauses before it starts again after a panic, such as one in the
 /// application's `Clock`.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_millis(10);
 
-/// How long the standby's thread pauses after it has failed to create a runtime.
+/// How long the watchdog thread pauses after it has failed to create a runtime.
 const PAUSE_WITHOUT_RUNTIME: Duration = Duration::from_secs(1);
 
-/// Where the standby runs.
+/// Where the watchdog runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchdogMode {
-    /// The standby does not run, because the locks are in the memory of the application.
+    /// The watchdog does not run, because the locks are in the memory of the application, and not
+    /// on servers.
     Nowhere,
     OwnThread,
-    /// The standby runs as a task on the caller's runtime. Simulations need this mode, because
+    /// The watchdog runs as a task on the caller's runtime. Simulations need this mode, because
     /// their virtual time belongs to that runtime.
     #[cfg(feature = "test-util")]
     CallersRuntime,
@@ -58,12 +64,13 @@ pub(crate) struct Watchdog {
     mode: WatchdogMode,
     is_started: AtomicBool,
     is_closed: AtomicBool,
-    /// Notified when the standby has to wake up sooner.
+    /// Notified when the watchdog thread has to wake up sooner.
     sooner: Notify,
     round_limit: Arc<RoundLimit>,
-    /// The servers to which the standby connects before a renewal is overdue.
+    /// The servers to which the watchdog thread connects before a renewal is overdue.
     nodes: Vec<Weak<dyn Node>>,
-    /// Whether the standby has to connect to the servers. The first lock with renewal sets it.
+    /// True once the watchdog thread has to connect to the servers. The first lock with renewal
+    /// sets it.
     is_needed: AtomicBool,
 }
 
@@ -84,26 +91,27 @@ impl Watchdog {
         }
     }
 
-    /// Makes the standby connect to the servers, because a lock is renewed.
+    /// Makes the watchdog thread connect to the servers. Call it for each lock that has renewal
+    /// turned on.
     pub(crate) fn connect(&self) {
         if !self.is_needed.load(Ordering::Relaxed) && !self.is_needed.swap(true, Ordering::AcqRel) {
             self.sooner.notify_one();
         }
     }
 
-    /// Makes the standby check its timers and the kept keys.
+    /// Makes the watchdog thread check its timers and the kept keys.
     pub(super) fn wake_up(&self) {
         self.sooner.notify_one();
     }
 
-    /// Ends the standby.
+    /// Tells the watchdog thread to exit.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.sooner.notify_one();
     }
 }
 
-/// Starts the standby, unless it is running already.
+/// Starts the watchdog thread, unless it is running already.
 pub(crate) fn start_watchdog(renewer: &Arc<Renewer>) {
     let Watchdog { mode, is_started, .. } = &renewer.watchdog;
     if is_started.load(Ordering::Relaxed) || is_started.swap(true, Ordering::Relaxed) {
@@ -134,8 +142,8 @@ fn log_failure(error: &io::Error) {
     );
 }
 
-/// Runs the standby on the runtime of the caller. If that runtime ends, the next request starts the
-/// standby again.
+/// Runs the watchdog as a task on the caller's runtime, instead of on its own thread. If that
+/// runtime ends, the next request starts the watchdog again.
 fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
     let renewer = DropGuard::new(Arc::clone(renewer), |renewer| {
         renewer.watchdog.is_started.store(false, Ordering::Relaxed);
@@ -147,7 +155,8 @@ fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
     }
 }
 
-/// Runs the standby on this thread until it is closed. Its connections end with their runtime.
+/// The body of the watchdog thread: runs the watchdog until it is closed, with a new runtime after
+/// each panic. The watchdog's connections end with their runtime.
 fn run(renewer: &Arc<Renewer>) {
     reporter::detach_this_thread();
     let mut is_logged = false;
@@ -198,7 +207,8 @@ async fn run_watchdog(renewer: &Arc<Renewer>) {
             }
             renewer.reschedule_overdue(&lock);
         }
-        // Read all answers, because each turn of this loop may add many renewals.
+        // Read all answers that have arrived. Each iteration of this loop may add many renewals,
+        // and the `select!` below reads only one answer.
         while renewals.next().now_or_never().flatten().is_some() {}
         let wakes_at = renewer.plan_watchdog();
         yield_if_behind(&*renewer.clock, wakes_at).await;
@@ -208,7 +218,8 @@ async fn run_watchdog(renewer: &Arc<Renewer>) {
             () = &mut end_long_waits => {}
             Some(_) = kept_keys.next() => {}
             Some(_) = renewals.next() => {}
-            // The timer comes last, because with many locks it may always have elapsed.
+            // The timer comes last. With many locks it may always have elapsed, and would then
+            // starve the branches after it.
             () = sleep_until(&*renewer.clock, wakes_at) => {}
         }
     }

@@ -14,56 +14,62 @@ pub enum ServerAnswer {
     Granted,
     /// Another lock holds the key on this server.
     Held {
-        /// The label of its holder. `None` if another program set the value.
+        /// The label that identifies the holder. `None` if the value is not a token of this
+        /// library, or if the command did not read the value.
         label: Option<Arc<str>>,
-        /// The time until the key expires. `None` if it never does, or if the command did not read
-        /// it.
+        /// The time until the key expires. `None` if the key has no TTL, or if the command did not
+        /// read the TTL.
         remaining: Option<Duration>,
     },
     /// The key is free on this server.
     NotHeld,
-    /// The server does not vote, because it is new or lost its data, and may have forgotten locks.
+    /// The server is in quarantine, and grants no locks. It is new or may have lost its data, so it
+    /// may have forgotten locks that are still held.
     Quarantined {
-        /// The time until all locks that the server may have forgotten have expired. If it is zero,
-        /// the server only waits for its fencing counters to be restored from a majority.
+        /// The time until all locks that the server may have forgotten have expired. Zero means
+        /// that those locks have expired, and the server votes again as soon as its fencing
+        /// counters are restored, which needs answers from a majority of the servers.
         ready_in: Duration,
     },
-    /// The server does not vote, because the clocks of the server and of this process differ by
-    /// more than [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew). Keys may expire on it
-    /// too soon.
+    /// The server does not vote, because its clock differs from the clock of this process by more
+    /// than [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew). On a server with a
+    /// wrong clock, keys may expire too soon.
     Skewed {
-        /// Whether the clock of the server is ahead.
+        /// True if the server's clock is ahead of the clock of this process, and false if it is
+        /// behind.
         ahead: bool,
         /// The difference between the two clocks.
         by: Duration,
     },
-    /// The server did not run the command, for this reason.
-    /// [`ServerReport::cause`](crate::status::ServerReport::cause) has its kind.
+    /// The server did not run the command. The string describes the reason for people, and
+    /// [`ServerReport::cause`](crate::status::ServerReport::cause) returns the kind of the reason
+    /// for code to match on.
     Refused(Arc<str>),
-    /// No answer arrived within the [`server_deadline`](crate::config::ConfigBuilder::server_deadline). The
-    /// server may have run the command.
+    /// No answer arrived within the
+    /// [`server_deadline`](crate::config::ConfigBuilder::server_deadline). The server may still
+    /// have run the command.
     TimedOut,
-    /// The connection failed or the answer was not valid, for this reason. The server may have run
-    /// the command.
+    /// The connection failed, or the answer was not valid. The string describes the failure. The
+    /// server may still have run the command.
     Failed(Arc<str>),
     /// This server had not answered yet when the answers of the other servers decided the outcome.
     NoAnswer,
 }
 
 impl ServerAnswer {
-    /// Whether another lock holds the key.
+    /// True if another lock holds the key.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(self, Self::Held { .. })
     }
 
-    /// Whether the answer counts as a vote, for or against the lock.
+    /// True if the answer counts as a vote, for or against the lock.
     pub(crate) const fn is_vote(&self) -> bool {
         matches!(self, Self::Granted | Self::Held { .. } | Self::NotHeld)
     }
 
-    /// Whether the command may have set the key. A command can arrive late or more than once, so
-    /// even a server that voted against the lock may have set the key. Only a refusal and a
-    /// quarantine show that the server did not run the command.
+    /// True if the server may have run the command, and so may have set the key. A command can
+    /// arrive late or more than once, so even a server that voted against the lock may have set the
+    /// key. Only `Refused` and `Quarantined` show that the server did not run the command.
     pub(crate) const fn may_have_executed(&self) -> bool {
         !matches!(self, Self::Refused(_) | Self::Quarantined { .. })
     }
@@ -74,7 +80,8 @@ impl ServerAnswer {
         Self::Skewed { ahead: ahead > 0, by: Duration::from_millis(ahead.unsigned_abs()) }
     }
 
-    /// Whether the server compared the clocks before it answered, and found no difference.
+    /// True if this answer shows that the server's clock is within `max_clock_skew` of ours. If
+    /// that setting is on, a server whose clock differs by more gives the answer `Skewed` instead.
     pub(crate) const fn agrees_about_the_time(&self) -> bool {
         self.is_vote() || matches!(self, Self::Quarantined { .. })
     }
@@ -120,12 +127,14 @@ impl fmt::Display for ServerAnswer {
 pub enum Counter {
     /// The server raised the counter from a smaller value to the proposed token.
     Raised {
-        /// Non-zero if the server's counters were seeded from a clock, because a majority was new
-        /// or had lost its data. The value is a hash of the id of the server's incarnation, so that
-        /// `ClockBasis` can recognize the first token of that incarnation.
+        /// Zero, unless the server's counters started from the time on a clock, because a majority
+        /// of the servers was new or had lost its data. In that case this is a hash of the id of
+        /// the server's incarnation (the current period in which it has lost no data). `ClockBasis`
+        /// uses the hash to recognize the first fencing token of each incarnation.
         by_clock: u64,
     },
-    /// The counter may have been at or above the proposed token already.
+    /// The server is not known to have raised the counter: it may have been at or above the
+    /// proposed token already.
     NotRaised,
     /// The counter was read, and has this value.
     At(u64),
@@ -136,9 +145,9 @@ pub enum Counter {
 pub(crate) struct Vote {
     pub(crate) answer: ServerAnswer,
     pub(crate) counter: Option<Counter>,
-    /// The kind of a refusal or a failure.
+    /// The kind of the error, if `answer` is `Refused` or `Failed`.
     pub(crate) cause: Option<CauseKind>,
-    /// Whether a read has found the token of a writer.
+    /// True if the command read the key, and found the token of the writer of a read-write lock.
     pub(crate) is_writer: bool,
 }
 

@@ -1,63 +1,77 @@
 //! Fencing tokens from counters that only grow.
 //!
-//! Each server keeps a counter for the key. A token counts once a majority of the servers granted
-//! the lock and raised its counter to exactly the token, from a smaller value. Any two such
-//! majorities have a server in common. On that server the later lock raised the counter after the
-//! earlier lock did, so its token is larger. Clocks matter only for attempts that overlap in time,
-//! because the keys of those attempts must not expire too soon.
+//! Each server keeps a fencing counter for the key. An attempt proposes a number. That number
+//! becomes the lock's fencing token once a majority of the servers has granted the lock, and each
+//! of them has raised its counter from a smaller value to exactly that number.
+//!
+//! Any two such majorities have a server in common. On that server, the later lock raised the
+//! counter after the earlier lock did, so the later token is larger. Clocks matter only for
+//! attempts that overlap in time, because the keys of those attempts must not expire too soon.
+//!
+//! For example, suppose that lock A gets the token 7 from servers 1 and 2. A later lock B needs at
+//! least one of those two servers for its majority. Both have a counter of at least 7, so the token
+//! of B is at least 8.
 //!
 //! # Why tokens grow
 //!
-//! Take two attempts A and B that returned, and a server S that granted the lock to both and raised
-//! its counter to the token of each. Each `model --mutant` command below runs a model that breaks
-//! the rule beside the command, and shows what goes wrong.
+//! Take two successful attempts A and B, and a server S that granted the lock to both and raised
+//! its counter to the token of each. There are two cases.
 //!
 //! **S lost nothing between the two raises.** The later raise was to a larger number, so the tokens
-//! differ. If B got the lock after A, it set the key on S after A had returned, and raised the
-//! counter after that. The token of B is larger, even if B began first.
+//! differ. If B got the lock after A, then B set the key on S after A had returned, and raised the
+//! counter after setting the key. So the token of B is larger, even if attempt B began first.
 //!
-//! **S lost its data in between.** The quarantine lasted until A had returned or failed. Only then
-//! did the *opener*, which is the process that ends the quarantine, read the counters from a
-//! majority that had kept them. That majority includes a server that had raised its counter to the
-//! token of A. If this server had lost its data too, then by the same argument its counters had
-//! begun again at that token or above. So the counters of S began again at the token of A or above,
-//! and B raised its counter further.
+//! **S lost its data in between.** S was then in quarantine, which lasted until attempt A had
+//! returned or failed. Only then did the *supervisor*, the task that ends quarantines, read the
+//! counters from a majority that had kept them. That majority overlaps with the majority of A, so
+//! it includes a server T that had raised its counter to the token of A. If T had lost its data too
+//! at an earlier time, then by the same argument its counters had restarted at the token of A or
+//! above. So the counters of S restarted at the token of A or above, and B raised the counter of S
+//! further.
 //!
-//! The argument needs each of these conditions:
+//! The argument needs each of the following conditions. Each `model --mutant` command runs a model
+//! that breaks the rule beside the command, and shows what goes wrong.
 //!
-//! - *Granted.* A server that denied the lock may have raised its counter for B before A had the
-//!   lock (`model --mutant M52`, `model --mutant M53`).
-//! - *Raised to exactly the token.* If a counter already is at the proposal or above it, another
-//!   attempt may have that token or a larger one (`model --mutant M23`, `model --mutant M29`). The
-//!   same can happen if raises to two different numbers are counted as one majority
-//!   (`model --mutant M28`).
-//! - *Lost nothing.* A server that returns to a stale copy of its data keeps the id of its
-//!   incarnation. Only the replication id reveals the copy, so that id is compared for votes
-//!   (`model --mutant M24`) and for counters that are read (`model --mutant M25`).
-//! - *Read after the quarantine.* An attempt that is in flight when a server loses its data may
-//!   complete its majority during the quarantine (`model --mutant M21`). The opener therefore first
-//!   notes which quarantines are over, then reads all servers, and ends only the quarantines that
-//!   it has noted. An opening carries the number of its quarantine, so that a late opening can't
-//!   end the next quarantine (`model --mutant M26`).
-//! - *A majority that kept its counters.* A server that does not answer may have the only counter
-//!   with the token (`model --mutant M18`). A server opens at the largest counter that was read,
-//!   and not at a smaller one (`model --mutant M27`) or at zero (`model --mutant M3`). That counter
-//!   is at or above the tokens of all keys, so all counters of the server can begin at this one
-//!   value.
+//! - *Only servers that granted the lock count.* A server that denied the lock to B may have raised
+//!   its counter for B before A had the lock. Such a raise does not show that the token of B is the
+//!   larger one (`model --mutant M52`, `model --mutant M53`).
+//! - *The counter was raised to exactly the token.* If a counter is already at or above the
+//!   proposed number, another attempt may have that number or a larger one as its token
+//!   (`model --mutant M23`, `model --mutant M29`). The same can happen if raises to two different
+//!   numbers are counted as one majority (`model --mutant M28`).
+//! - *Every loss of data is detected.* If a server goes back to a stale copy of its data, that copy
+//!   still has the id of the server's *incarnation*, the period in which it has supposedly lost no
+//!   data. Only the replication id reveals that the data is a copy. So the replication id is
+//!   checked for votes (`model --mutant M24`) and for reads of the counters (`model --mutant M25`).
+//! - *The counters are read after the quarantine.* An attempt that is in flight when a server loses
+//!   its data may complete its majority during the quarantine, so an earlier read could miss its
+//!   token (`model --mutant M21`). The supervisor therefore first notes which quarantines have
+//!   lasted for their full length, then reads all servers, and ends only the quarantines that it
+//!   has noted. The command that ends a quarantine carries the number of that quarantine, so that a
+//!   delayed command can't end the next quarantine (`model --mutant M26`).
+//! - *The counters are read from a majority that kept them.* With fewer servers, the only counter
+//!   that still has the token of A may be on a server that did not answer (`model --mutant M18`).
+//!   The counters of S restart at the largest counter that was read, and not at a smaller one
+//!   (`model --mutant M27`) or at zero (`model --mutant M3`). The largest counter is at or above
+//!   the tokens of all keys, so all counters of S can restart at this one value.
 //!
-//! **If a majority lost its data,** only clocks remain. All counters then open at the time of the
-//! servers' clocks or at the largest counter that was read. That value is the *floor*, and the
-//! locks above it report [`FenceBasis::Clock`]. No server opens below a counter that it still knows
-//! itself.
+//! **If a majority lost its data,** the earlier tokens may be forgotten, and only clocks can keep
+//! new tokens above them. All counters then restart at the time on the servers' clocks, or at the
+//! largest counter that was read if that is larger. This value is called the *floor*. Locks whose
+//! tokens rely on the floor report [`FenceBasis::Clock`]. A server never restarts its counters
+//! below a counter value that it still remembers itself.
 //!
-//! - If a server has a floor, its answer to each raise names its incarnation. A server that is
-//!   restored from others copies their floor (`model --mutant M32`).
-//! - A server counts as lost only if its quarantine was noted as over before the reads. Otherwise
-//!   servers that are lost one after another would look like a lost majority
-//!   (`model --mutant M31`).
-//! - A client that has already got one token above the floor may report [`FenceBasis::Majority`]
-//!   for its later tokens. To notice a new floor, the client compares incarnations and not the
-//!   values of floors, because a second loss can lead to the same value (`model --mutant M33`).
+//! - If a server has a floor, the result of each raise on that server identifies its incarnation,
+//!   which tells the client that the token may rely on a clock. A server whose counters are
+//!   restored from other servers copies their floor too (`model --mutant M32`).
+//! - A server counts towards a majority that lost its data only if the supervisor noted, before
+//!   reading the counters, that the server's quarantine had lasted for its full length. Otherwise
+//!   servers that lose their data one after another would look like a majority that lost it
+//!   together (`model --mutant M31`).
+//! - Once a client has got one token above the floor, it may report [`FenceBasis::Majority`] for
+//!   its later tokens, because the counters order those tokens. To notice a new floor, the client
+//!   compares incarnations and not the values of floors, because a second loss of data can lead to
+//!   the same floor (`model --mutant M33`).
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
@@ -69,32 +83,37 @@ use crate::protocol::voters::Voters;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FenceBasis {
-    /// A majority of the servers remembers the earlier tokens. This does not depend on any clock.
+    /// A majority of the servers remembers the earlier tokens, so this token is larger whatever the
+    /// clocks say. This is the usual case.
     Majority,
-    /// A majority of the servers is new or lost its data, and the counters began at the time on
-    /// their clocks. The token is larger than all tokens before that if the servers' clocks agree
-    /// to within half a [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
+    /// A majority of the servers is new or lost its data, so their fencing counters started from
+    /// the time on their clocks. The token is larger than all tokens from before that start,
+    /// provided that the servers' clocks agree to within half of
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
     ///
-    /// New servers that `redlock provision` set up never report this,
-    /// because they have no earlier tokens. Their counters also begin at the time on their clocks,
-    /// which is above the counters of any servers that they replace.
+    /// New servers that were set up with `redlock provision` don't report `Clock`, because they
+    /// have no earlier tokens. Their counters also start from the time on their clocks, which is
+    /// above the counters of any servers that they replace.
     Clock,
 }
 
-/// Returns whether a majority of the voters raised its counter to a token. `counters` has the
-/// results by server. All of them have to be for the same token.
+/// Returns `true` if a majority of the voters has raised its counter to a proposed token.
+/// `counters` has the result of each server's raise, with the server's index. All of these raises
+/// must be to the same token.
 #[must_use]
 pub fn is_raised(voters: Voters, counters: impl IntoIterator<Item = (usize, Counter)>) -> bool {
     let raised = counters.into_iter().filter(|(_, one)| matches!(one, Counter::Raised { .. }));
     voters.have_majority(raised.map(|(server, _)| server))
 }
 
-/// The largest number of proposals in one search for a fencing token. With the second proposal the
-/// client also reads the counters, and from then on it proposes numbers above them. So later
-/// proposals fail only if other attempts raise the same counter further in the meantime.
+/// The largest number of further proposals after the one that was sent with the acquisition. With
+/// each further proposal the client also reads the counters, and its next proposal is above the
+/// values that it has read. So that next proposal fails only if other attempts raise the same
+/// counter further in the meantime.
 const MAX_RAISES: u32 = 32;
 
-/// The search for a token to which a majority of the servers raises its counters.
+/// The search for a fencing token: it proposes larger and larger numbers, until a majority of the
+/// servers raises its counters to one of them.
 #[derive(Debug)]
 pub struct TokenSearch {
     voters: Voters,
@@ -109,27 +128,29 @@ pub struct TokenSearch {
 pub enum Step {
     /// A majority has raised its counters to this token, so the lock can use it.
     Accepted(u64),
-    /// The servers that granted the lock have to raise their counters to this number, and to return
-    /// their values.
+    /// The caller has to ask the servers that granted the lock to raise their counters to this
+    /// number, and to return the values of those counters.
     Raise(u64),
-    /// Other locks raised the counters past every proposal.
+    /// The search gives up, because other locks raised the counters past every proposal.
     Outpaced,
 }
 
 impl TokenSearch {
-    /// Begins with a token that was already proposed to the voters.
+    /// Begins a search whose first proposal is `token`. The caller has already sent that proposal
+    /// to the voters.
     #[must_use]
     pub fn new(voters: Voters, token: u64) -> Self {
         Self { voters, token, largest: token, raises: 0 }
     }
 
-    /// Records the value of a counter. Later proposals are larger.
+    /// Records the value that was read from a counter, so that later proposals are above it.
     pub fn observe(&mut self, counter: u64) {
         self.largest = self.largest.max(counter);
     }
 
-    /// Accepts the last proposal if a majority in `counters` has raised its counter to it.
-    /// Otherwise proposes a larger token, which is at least `fresh()`.
+    /// Returns the next step, given the servers' results for the last proposal in `counters`. If a
+    /// majority has raised its counter, that proposal is accepted. Otherwise the search proposes a
+    /// larger number, which is at least `fresh()`, or gives up after `MAX_RAISES` such proposals.
     pub fn next(
         &mut self,
         counters: impl IntoIterator<Item = (usize, Counter)>,

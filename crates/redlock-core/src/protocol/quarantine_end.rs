@@ -1,16 +1,19 @@
-//! The counters of a server that votes again after its quarantine.
+//! Chooses the value at which a server's fencing counters restart when its quarantine ends.
 //!
-//! A server that may have forgotten locks does not vote for one quarantine. When it votes again,
-//! its counters must be above every fencing token that it raised before. All counters therefore
-//! begin at one value: the largest counter of a majority that kept its data. The counters are read
-//! after the quarantine, so that every lock that relied on the lost data has ended.
+//! A server that lost its data has forgotten its counters too. When it votes again, its counters
+//! must be at or above every fencing token that it granted before. So all its counters restart at
+//! one value: the largest counter on a majority of servers that kept their data. For example, if
+//! the other two of three servers have the largest counters 8 and 5, all counters restart at 8.
+//!
+//! The counters of the other servers are read only after the quarantine has lasted for its full
+//! length, so that every lock that relied on the lost data has ended.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
 
 use crate::protocol::votes::majority;
 
-/// The state of one server when a quarantine may end.
+/// The state of one server of the group, as the supervisor reads it before it ends a quarantine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerState {
     /// The server kept its data. Either it votes, or it is in quarantine for a reason other than a
@@ -18,30 +21,32 @@ pub enum ServerState {
     Kept {
         /// The largest fencing counter of the server.
         highest: u64,
-        /// The value with which a clock seeded its counters, or 0.
+        /// The server's floor (see [`QuarantineEnd::floor`]), or 0 if it has none.
         floor: u64,
     },
-    /// The server lost its data and its quarantine is over.
+    /// The server lost its data, and its quarantine has lasted for its full length.
     Lost,
-    /// The server lost its data and its quarantine still runs.
+    /// The server lost its data, and its quarantine may not end yet.
     Waiting,
-    /// The server did not answer.
+    /// The server did not answer, or rejected the request.
     Unknown,
 }
 
-/// The counters with which servers begin to vote again.
+/// The values for the fencing counters of the servers whose quarantine ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuarantineEnd {
-    /// The value at which all counters begin.
+    /// The value at which all counters restart.
     pub value: u64,
-    /// When a majority loses its counters, they begin again at the time on the servers' clocks. The
-    /// floor is that time for the last such loss, or 0 if there has been none. A server whose
-    /// counters are restored from other servers takes over their largest floor.
+    /// The value at which the counters restarted when a majority last lost its data, or 0 if that
+    /// has never happened. After such a loss, the counters restart at the time on the servers'
+    /// clocks, unless a known counter is larger. A server whose counters are restored from other
+    /// servers copies their largest floor.
     pub floor: u64,
 }
 
-/// Returns the counters for the servers that lost their data. Returns `None` until a majority is
-/// known to have kept its data, or to have lost it.
+/// Returns the values for the counters of the servers that lost their data. Returns `None` if no
+/// quarantine can end yet, because neither a majority of `servers` is `Kept`, nor a majority is
+/// `Lost`.
 ///
 /// `clock` is the time on the servers' clocks in microseconds. It is used only if a majority lost
 /// its data.

@@ -8,11 +8,12 @@ use crate::cause::{Cause, CauseKind};
 /// The reply to one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
+    /// The server's answer, or the failure to get one.
     Vote(Vote),
     /// The server did not run the command. The command has to be sent again alone, with the full
     /// text of its script.
     Resend,
-    /// The server refused, and would refuse all further commands on this connection.
+    /// The server rejected the command, and would reject all further commands on this connection.
     Unfit(Cause),
     /// The server may have lost its data. The command may have been executed, but its answer does
     /// not count.
@@ -20,8 +21,8 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
-    /// Whether this reply to a release confirms that the key no longer holds our token. `WRONGTYPE`
-    /// confirms that too, because the key then holds the data of another program.
+    /// True if this reply to a release confirms that the key does not hold our token any more. A
+    /// `WRONGTYPE` error confirms that too, because the key then holds the data of another program.
     pub(crate) fn is_released(&self) -> bool {
         match self {
             Self::Vote(vote) => vote.answer.is_vote() || vote.cause == Some(CauseKind::WrongType),
@@ -29,7 +30,8 @@ impl Reply {
         }
     }
 
-    /// The error, if the server returned one.
+    /// Returns the error message, if the command was rejected, has failed, or does not count
+    /// because the server may have lost its data.
     pub(crate) fn refusal(&self) -> Option<Arc<str>> {
         match self {
             Self::Vote(vote) => match &vote.answer {

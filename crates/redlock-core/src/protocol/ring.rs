@@ -7,40 +7,50 @@ use std::collections::BTreeSet;
 use md5::{Digest, Md5};
 use twox_hash::XxHash3_64;
 
-/// The number of points of each group. More points make the shares more even.
+/// The number of points that each group has on the ring. More points spread the keys more evenly
+/// over the groups.
 const REPLICAS: u32 = 512;
 
 /// With at least this many groups, some points of different groups on a Ketama ring are equal, so
-/// that the shares of the groups are uneven.
+/// the keys are spread unevenly. For example, point 10 of group 1 and point 0 of group 11 are both
+/// the hash of "110".
 const MIN_COLLIDING_GROUPS: usize = 12;
 
 /// The scheme that assigns keys to groups of servers.
 ///
-/// All processes that share locks must use the same scheme and groups. Otherwise two of them may
-/// lock the same key on different groups, and both succeed. In the default mode, the servers
-/// refuse a process with another scheme, even if there is only one group.
+/// Each group has many *points* on a hash ring, and a key belongs to the group that has the next
+/// point after the key's hash (consistent hashing). The schemes differ in how they compute these
+/// hashes.
+///
+/// All processes that share locks must use the same scheme and the same groups. Otherwise two
+/// processes may lock the same key on different groups, and both succeed. In the default mode, the
+/// servers reject a process that uses another scheme, even if there is only one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RingScheme {
-    /// The default. The keys of a group depend on its name, so groups can be listed in any order.
-    /// Adding or removing a group moves only the keys that it gains or loses.
+    /// The default scheme. Which keys a group gets depends on the group's name, so groups can be
+    /// listed in any order. Adding or removing a group moves only the keys that this group gains or
+    /// loses.
     ///
-    /// Each group has 512 points. A point is the 64-bit XXH3 of the group's name, a zero byte, and
-    /// the number of the point as four bytes, little endian. A key is hashed by XXH3 too, without
-    /// the configured prefix. It belongs to the next greater point, or to the first point if there
-    /// is none. If points are equal, the group with the smallest name comes first.
+    /// Each group has 512 points. A point is the 64-bit XXH3 hash of these bytes: the group's name,
+    /// a zero byte, and the number of the point as four bytes in little-endian order. A key is
+    /// hashed with XXH3 too, without the configured prefix. The key belongs to the first point that
+    /// is greater than its hash, or to the smallest point if no point is greater. If points are
+    /// equal, the group whose name sorts first gets the key.
     #[default]
     Xxh3,
-    /// The placement of [lyokato/redlock](https://github.com/lyokato/redlock), bit for bit, so that
-    /// Elixir services and this library can share locks.
+    /// Assigns keys exactly as the Elixir library
+    /// [lyokato/redlock](https://github.com/lyokato/redlock) does, so that Elixir services and this
+    /// library can share locks.
     ///
-    /// To share locks, pass the whole key and set the empty
-    /// [`key_prefix`](crate::config::ConfigBuilder::key_prefix), because the Elixir library hashes the
-    /// whole key, while this ring leaves the prefix out.
+    /// To share locks, set [`key_prefix`](crate::config::ConfigBuilder::key_prefix) to the empty
+    /// string, and pass the whole Redis key when you lock. The Elixir library hashes the whole key,
+    /// while this library leaves the prefix out of the hash, so with a prefix the two would choose
+    /// different groups.
     ///
-    /// The keys of a group depend on its position, so list the groups in the same order everywhere.
-    /// With 12 and more groups the shares are uneven: of 16 groups, the second gets a sixth of its
-    /// fair share.
+    /// Which keys a group gets depends on its position in the list of groups, so list the groups in
+    /// the same order everywhere. With 12 or more groups, the keys are spread unevenly. For
+    /// example, of 16 groups, the second gets only a sixth of its fair share.
     Ketama,
 }
 
@@ -48,7 +58,7 @@ pub enum RingScheme {
 #[derive(Debug)]
 pub(crate) struct Ring {
     scheme: RingScheme,
-    /// Hashes and the groups that they belong to, in the order of the ring.
+    /// The points in ascending order: each is a hash, with the index of its group.
     points: Box<[(u64, usize)]>,
 }
 
@@ -83,8 +93,8 @@ impl Ring {
         })
     }
 
-    /// Returns all pairs of groups such that some key belongs to the first group on this ring, and
-    /// to the second group on `other`. Both rings must have the same scheme.
+    /// Returns each pair `(a, b)` of group indexes for which some key belongs to group `a` on this
+    /// ring, and to group `b` on `other`. Both rings must have the same scheme.
     pub(crate) fn owners_with(&self, other: &Self) -> BTreeSet<(usize, usize)> {
         // Checking the points of both rings is enough, because between two neighboring points the
         // owner changes on neither ring.
@@ -115,9 +125,9 @@ fn xxh3_points(group_names: &[&str]) -> Vec<(u64, usize)> {
     points
 }
 
-/// The ring of `ExHashRing.HashRing` 3.0.0, as lyokato/redlock 1.0 uses it. A point is the hash of
-/// the group's position followed by the number of the point, without a separator. If points are
-/// equal, the group that was added last comes first.
+/// Returns the points of `ExHashRing.HashRing` 3.0.0, as lyokato/redlock 1.0 uses it. A point is
+/// the hash of two decimal numbers without a separator: the group's position, and the number of the
+/// point. If points are equal, the group that is listed last gets the key.
 fn ketama_points(groups: usize) -> Vec<(u64, usize)> {
     let mut points = Vec::with_capacity(groups * REPLICAS as usize);
     for group in 0..groups {

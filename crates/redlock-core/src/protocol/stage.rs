@@ -1,7 +1,12 @@
-//! The stage of a resharding on a server that lost its data.
+//! Chooses the resharding stage for a server that lost its data.
 //!
-//! Such a server has also lost the list of configurations that it accepts. So its stage is derived
-//! from the stages of the other servers.
+//! A resharding moves keys to other groups of servers. Processes go through three configurations:
+//! the *previous* one with the old groups, a *transitional* one with both the old and the new
+//! groups, and the *next* one with only the new groups. A server's *stage* says which of these
+//! configurations it accepts.
+//!
+//! A server that loses its data also loses its stage. So when its quarantine ends, the stage is
+//! derived from the stages of the other servers.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
@@ -14,8 +19,8 @@ pub enum Stage {
     /// This process does not know of a resharding.
     #[default]
     None,
-    /// Accepts the previous configuration, which has this epoch, and the transitional one with the
-    /// old and the new groups.
+    /// Accepts the previous configuration, whose `epoch` setting is the value of this variant. Also
+    /// accepts the transitional configuration, which has the old and the new groups.
     Previous(u32),
     /// Accepts only the transitional configuration, which has the old and the new groups.
     Both,
@@ -24,8 +29,8 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// The number of this stage in the quarantine script, and the epoch of the previous
-    /// configuration.
+    /// Returns the number of this stage in the quarantine script, and the epoch of the previous
+    /// configuration. The epoch is 0 for all stages except `Previous`.
     pub(crate) const fn code(self) -> (u8, u32) {
         match self {
             Self::None => (0, 0),
@@ -52,23 +57,24 @@ impl Stage {
 pub struct ReportedStage {
     /// The stage in the server record.
     pub stage: Stage,
-    /// Whether the server kept its data. If it did not, `stage` is unreliable, because any process
-    /// may have written the new server record.
+    /// True if the server kept its data. If it did not, `stage` is unreliable, because any process
+    /// may have written the new server record, whatever its configuration.
     pub is_kept: bool,
 }
 
 /// Returns the resharding stage for the servers of a group that lost their data. A `None` in
 /// `servers` stands for a server that did not answer.
 ///
-/// - `Next` if any server that kept its data is at `Next`, because all servers had refused the
-///   previous configuration by then.
+/// - `Stage::None` if no server reports a resharding.
+/// - `Next` if any server that kept its data is at `Next`. A server enters `Next` only after all
+///   servers have begun to reject the previous configuration.
 /// - `Next` also if no majority kept its data, and the other groups are at `Next`
 ///   (`others_accept_next`). If a majority did keep its data, the stage of the other groups is
-///   ignored, because the counters of this group may not have been raised to those of the other
-///   groups yet.
+///   ignored. This group may then not have reached `Next` yet, so its fencing counters may still be
+///   below those of the other groups.
 /// - `Previous` if a majority kept its data and is at that stage.
-/// - Otherwise `Both`, which is always safe, because it accepts only processes that know both
-///   configurations.
+/// - Otherwise `Both`. That stage is always safe, because it accepts only processes that lock on
+///   both the old and the new groups.
 #[must_use]
 pub fn stage_of_lost(servers: &[Option<ReportedStage>], others_accept_next: bool) -> Stage {
     if servers.iter().flatten().all(|server| server.stage == Stage::None) {

@@ -1,4 +1,9 @@
-//! The servers that vote on a lock: one group, and more for an alias or during a resharding.
+//! The servers that vote on a lock.
+//!
+//! Usually one group of servers votes. Further groups vote if the lock has an *alias* (a second
+//! Redis key of the same lock, such as the hash of its name), or while a resharding moves its key
+//! to another group. The servers of all these groups are numbered consecutively. For example, with
+//! two groups of three, the second group has the servers 3 to 5.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 
@@ -10,31 +15,36 @@ pub(crate) const fn majority(servers: usize) -> usize {
     servers / 2 + 1
 }
 
-/// The most groups that vote on one lock: two for a key that moves, and two for its alias.
+/// The largest number of groups that vote on one lock. During a resharding, the old and the new
+/// group vote on the key, and two more groups may vote on its alias.
 pub(crate) const MAX_GROUPS: usize = 4;
 
 /// The number of servers that vote on a lock, by group. A majority of each group has to agree.
 ///
-/// While a key moves to another group, both groups vote on it. Processes that know only one of them
-/// then can't lock the key at the same time. The groups of an alias follow those of its key, and
-/// count separately even if they have the same servers.
+/// While a resharding moves a key to another group, both the old and the new group vote on it. So a
+/// process that knows only one of the two groups can't hold the key at the same time as we do. The
+/// groups of an alias come after those of its key, and their votes count separately even if they
+/// have the same servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voters {
-    /// For each group, the number of its servers and those of all earlier groups.
+    /// For each group, the number of its servers plus those of all earlier groups. Unused elements
+    /// repeat the total. For example, groups of three and five servers give `[3, 8, 8, 8]`.
     ends: [u32; MAX_GROUPS],
     groups: u8,
-    /// How many of the groups vote on the key, and not on its alias.
+    /// How many of the groups vote on the key itself. The remaining groups vote on its alias.
     groups_of_key: u8,
 }
 
 impl Voters {
-    /// The servers of two groups. Those of the first group have the smaller numbers.
+    /// Returns the voters of two groups, with `first` and `second` servers. The servers of the
+    /// first group are numbered first.
     pub(crate) const fn of_both(first: usize, second: usize) -> Self {
         let all = (first + second) as u32;
         Self { ends: [first as u32, all, all, all], groups: 2, groups_of_key: 2 }
     }
 
-    /// These servers for a key, and after them `of_alias` for its alias.
+    /// Returns the voters of a lock with an alias: `self` votes on the key, and `of_alias` on the
+    /// alias.
     pub(crate) fn with_alias(self, of_alias: Self) -> Self {
         let mut ends = self.ends;
         for (end, alias_end) in ends.iter_mut().skip(self.groups.into()).zip(of_alias.ends) {
@@ -54,7 +64,7 @@ impl Voters {
         ends.scan(0, |start, end| Some((end - replace(start, end)) as usize))
     }
 
-    /// The number of groups that vote on the key, and not on its alias.
+    /// The number of groups that vote on the key itself. The remaining groups vote on its alias.
     pub(crate) const fn groups_of_key(self) -> usize {
         self.groups_of_key as usize
     }
@@ -69,13 +79,14 @@ impl Voters {
         self.groups > self.groups_of_key && self.group_of(server) >= self.groups_of_key()
     }
 
-    /// Whether one server alone votes on the key, and one on its alias.
+    /// True if a single server votes on the key, and also a single server on its alias, if it has
+    /// one.
     pub(crate) fn are_single(self) -> bool {
         let keys = if self.groups > self.groups_of_key { 2 } else { 1 };
         self.count() == keys
     }
 
-    /// Whether a majority of each group is among `servers`.
+    /// True if `servers` includes a majority of each group.
     pub(crate) fn have_majority(self, servers: impl IntoIterator<Item = usize>) -> bool {
         let mut counts = [0; MAX_GROUPS];
         for server in servers {
