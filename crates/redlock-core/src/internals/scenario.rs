@@ -1,4 +1,6 @@
-//! The quarantine script and its double, for the scenarios that run against both.
+//! Support for the scenarios in `tests/data/quarantine`. Each scenario runs against the quarantine
+//! script on a real server ([`Script`]), and against the script's Rust version in memory
+//! ([`Double`]).
 
 #![allow(missing_docs, clippy::exhaustive_structs, reason = "public to checkers only")]
 
@@ -24,21 +26,26 @@ use crate::quarantine::state::State;
 /// The reply to an [`Op::Reclaim`] that has set its key.
 const GRANTED: &str = "granted";
 
-/// The quarantine script, as servers get it.
+/// Returns the source of the quarantine script, as it is sent to servers.
 #[must_use]
 pub fn script() -> &'static str {
     &QUARANTINE.source
 }
 
-/// A process that calls the script. Its times are exact: no margin for clock drift is added.
+/// The settings of a process that calls the script. The top of `quarantine.lua` describes the
+/// arguments that they become. The durations reach the script unchanged, without a margin for clock
+/// drift.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
+    /// The length of a quarantine.
     pub length: Duration,
+    /// The longest lifetime of this process's locks.
     pub asked: Duration,
+    /// For how long after a failover other processes may still use the previous primary.
     pub leaving: Duration,
     pub epoch: u32,
     pub config: String,
-    /// The configurations before and after a resharding.
+    /// The configuration fingerprints before and after a resharding.
     pub resharding: Option<(String, String)>,
     pub is_in_previous: bool,
     pub group: Option<String>,
@@ -89,8 +96,8 @@ impl Clock for Stopped {
     }
 }
 
-/// Numbers the quarantines and incarnations of a server as 1, 2 and so on. Scenarios use these
-/// numbers, because the real ids are random.
+/// Numbers a server's quarantines as 1, 2 and so on, and likewise its incarnations (the periods
+/// without a loss of data). Scenarios use these ordinals, because the real ids are random.
 #[derive(Debug, Default)]
 struct Names {
     quarantines: Vec<u64>,
@@ -108,8 +115,9 @@ impl Names {
         op
     }
 
-    /// Describes a state in one line, and leaves out the parts that are zero or missing. `length`
-    /// is the length of a quarantine by the caller's settings.
+    /// Describes a state in one line, in the format that scenarios expect, such as `open #1
+    /// highest=70`. Parts that are zero or missing are left out. `length` is the length of a
+    /// quarantine according to the caller's settings.
     fn describe(&mut self, state: &State, length: Duration) -> String {
         let number = |name: &str, value: u64| (value > 0).then(|| format!("{name}={value}"));
         let time = |name: &str, time: Duration| match time.subsec_millis() {
@@ -162,6 +170,7 @@ impl Names {
     }
 }
 
+/// Returns the ordinal of `name` in `seen`, starting at 1. Appends `name` first if it is new.
 fn count<T: Clone + PartialEq>(seen: &mut Vec<T>, name: &T) -> usize {
     if !seen.contains(name) {
         seen.push(name.clone());
@@ -169,7 +178,8 @@ fn count<T: Clone + PartialEq>(seen: &mut Vec<T>, name: &T) -> usize {
     1 + seen.iter().take_while(|earlier| *earlier != name).count()
 }
 
-/// The script on a real server, with the encoding and the decoding of the library.
+/// Runs the quarantine script on a real server. The arguments are encoded and the replies decoded
+/// by the production code.
 #[derive(Debug)]
 pub struct Script {
     wire: Wire,
@@ -178,19 +188,21 @@ pub struct Script {
 }
 
 impl Script {
-    /// `source` is [`script`] with the test's own Lua code in front. The script is called with the
-    /// keys `record` and `counters`, and the key of the request.
+    /// Creates a runner for `source`, which is [`script`] with the test's own Lua code in front.
+    /// Each call passes three keys: the literal names `record` and `counters`, and the key of the
+    /// request.
     #[must_use]
     pub fn new(wire: Wire, source: String) -> Self {
         Self { wire, source, names: Names::default() }
     }
 
-    /// Runs a command, and describes the reply. `last` is an extra argument for the Lua code in
-    /// front of the script, which must remove it from `ARGV`.
+    /// Runs a command, and returns a one-line description of the reply. `last` is appended to the
+    /// arguments, for the test's Lua code in front of the script. That code must remove it from
+    /// `ARGV`.
     ///
     /// # Errors
     ///
-    /// The cause, if the connection fails or the reply can't be understood.
+    /// Returns the error message if the connection fails or the reply can't be decoded.
     pub async fn call(
         &mut self,
         caller: &Caller,
@@ -220,7 +232,8 @@ impl Script {
     }
 }
 
-/// The double of the script, on a server in memory. `micros` is always the server's clock.
+/// Runs the Rust version of the quarantine script on an in-memory server. In all methods, `micros`
+/// is the server's clock in microseconds.
 #[derive(Debug, Default)]
 pub struct Double {
     dataset: Dataset,
@@ -228,11 +241,11 @@ pub struct Double {
 }
 
 impl Double {
-    /// Does what [`Script::call`] does.
+    /// Runs a command and describes the reply, as [`Script::call`] does on a real server.
     ///
     /// # Errors
     ///
-    /// The cause, if the caller is not valid.
+    /// Returns the error message if the settings of `caller` are not valid.
     pub fn call(
         &mut self,
         caller: &Caller,
@@ -293,13 +306,13 @@ impl Double {
         self.dataset.replace_by(&copy);
     }
 
-    /// Raises a counter.
+    /// Raises one fencing counter to `value`, as a vote for a lock does.
     pub fn vote(&mut self, value: u64) {
         self.dataset.raise_counter(value);
     }
 
     /// Returns the token and the remaining milliseconds of a lock twice: from its key, and from its
-    /// entry (its copy in the server record).
+    /// eviction-proof copy in the server record.
     #[must_use]
     pub fn key_and_copy(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
         self.dataset.key_and_copy(key, micros)

@@ -1,4 +1,4 @@
-//! A check of mutual exclusion.
+//! Checks in tests that two holders never work under the same lock at the same time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,14 +10,18 @@ use tokio::time::{Duration, Instant};
 use crate::fencing::{FenceBasis, FencingToken};
 use crate::lease::{Lease, LeaseState};
 
-/// Records which work runs under which lock, and reports [`Violation`]s. Clones share their
-/// records.
+/// Checks that locks are mutually exclusive, and that their fencing tokens increase.
 ///
-/// Call [`enter`](Self::enter) when work begins under a lock, and drop the [`Hold`] when the work
-/// ends. At the end of the test, call [`assert_exclusive`](Self::assert_exclusive). Work that
-/// continues after its lease has ended is not a violation, because no lock can exclude it.
+/// A checker records which work runs under which lock, and collects the [`Violation`]s that it
+/// finds. Clones of a checker share this state, so give a clone to each worker.
 ///
-/// See [the module](crate::testing) for an example.
+/// Call [`enter`](Self::enter) when work begins under a lock, and drop the returned [`Hold`] when
+/// the work ends. At the end of the test, call [`assert_exclusive`](Self::assert_exclusive).
+///
+/// Overlapping work is a violation only if both leases are valid. Work that continues after its
+/// lease has ended is not reported, because no lock with a TTL can prevent that overlap.
+///
+/// See the [module documentation](crate::testing) for an example.
 #[derive(Clone, Debug)]
 pub struct Checker {
     began: Instant,
@@ -33,36 +37,43 @@ struct Records {
 
 #[derive(Debug, Default)]
 struct KeyRecord {
-    /// The holds of this key that have not been dropped yet, each with its number and its lease.
+    /// The `Hold`s of this key that have not been dropped yet, each as its `Hold::number` and its
+    /// lease.
     current: Vec<(usize, Lease)>,
     largest_token: Option<FencingToken>,
 }
 
-/// A failure of mutual exclusion.
+/// A broken guarantee that a [`Checker`] has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Violation {
-    /// A lock was acquired while another lease on its key was valid.
+    /// A holder began its work while another holder was still working under a valid lease on the
+    /// same key.
     Overlap {
         /// The key.
         key: String,
-        /// When the second holder entered, since the checker was made.
+        /// When the second holder called [`Checker::enter`], as the time since the checker was
+        /// created.
         at: Duration,
-        /// The label of the first holder.
+        /// The label in the first holder's token.
         first: Arc<str>,
-        /// The label of the second holder.
+        /// The label in the second holder's token.
         second: Arc<str>,
     },
-    /// A later lock got a fencing token that is not larger than an earlier token, although a
-    /// majority of the servers remembered the earlier token.
+    /// A lock got a fencing token that is not larger than the token of an earlier lock on the same
+    /// key.
+    ///
+    /// This is reported only if a majority of the servers still remembered the earlier token. After
+    /// a majority has lost its data, the order of the tokens depends on the servers' clocks.
     Token {
         /// The key.
         key: String,
-        /// When the later holder entered, since the checker was made.
+        /// When the later holder called [`Checker::enter`], as the time since the checker was
+        /// created.
         at: Duration,
-        /// The largest earlier token.
+        /// The largest fencing token of the earlier locks.
         earlier: FencingToken,
-        /// The token of the later lock.
+        /// The fencing token of the later lock.
         later: FencingToken,
     },
 }
@@ -87,14 +98,15 @@ impl Default for Checker {
 }
 
 impl Checker {
-    /// Creates a checker without records.
+    /// Creates a checker that has recorded no work yet.
     #[must_use]
     pub fn new() -> Self {
         Self { began: Instant::now(), records: Arc::default() }
     }
 
-    /// Records that work begins under the lock of `key`. The work ends when the [`Hold`] is
-    /// dropped.
+    /// Records that work begins under `lease`, which is a lock on `key`.
+    ///
+    /// The work counts as running until the returned [`Hold`] is dropped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -142,25 +154,25 @@ impl Checker {
         Hold { records: Arc::clone(&self.records), key, number }
     }
 
-    /// Returns the number of calls of [`enter`](Self::enter). A test can assert that its workers
-    /// acquired locks at all.
+    /// Returns how often [`enter`](Self::enter) was called. Assert that this is above zero, because
+    /// a test whose workers never get a lock finds no violation either.
     #[must_use]
     pub fn holds(&self) -> usize {
         self.records.lock().holds
     }
 
-    /// Returns the violations so far.
+    /// Returns the violations that were found so far.
     #[must_use]
     pub fn violations(&self) -> Vec<Violation> {
         self.records.lock().violations.clone()
     }
 
-    /// Fails the test if two leases on one key were valid at the same time. Also fails it if the
-    /// fencing tokens of a key did not grow.
+    /// Asserts that no two holders have worked under valid leases on one key at the same time, and
+    /// that the fencing tokens of each key have increased.
     ///
     /// # Panics
     ///
-    /// If there are [`violations`](Self::violations). The message lists them.
+    /// Panics if there are any [`violations`](Self::violations). The panic message lists them.
     #[track_caller]
     pub fn assert_exclusive(&self) {
         let violations = self.violations();
@@ -173,7 +185,8 @@ fn is_valid(lease: &Lease) -> bool {
     matches!(lease.state(), LeaseState::Held | LeaseState::Jeopardy)
 }
 
-/// Work under a lock, from [`Checker::enter`] until it is dropped.
+/// Represents work that is running under a lock. [`Checker::enter`] returns it, and dropping it
+/// tells the checker that the work has ended.
 #[derive(Debug)]
 #[must_use = "bind the hold to a variable; `let _ =` ends it immediately"]
 pub struct Hold {

@@ -1,11 +1,16 @@
-//! Simulated servers that fail on command, for tests of code that uses locks.
+//! Simulated Redis servers with fault injection, for testing code that uses locks.
 //!
-//! A [`Cluster`] needs no Redis, no sockets and no waiting. Its clients are ordinary [`Redlock`]s
-//! with the same quorum, retries and quarantine as against real servers. A test can
-//! pause a server, delay or lose its messages, restart it without its data, and more: see
-//! [`SimulatedServer`]. A [`Checker`] reports if two workers held the same lock.
+//! A [`Cluster`] is a set of independent lock servers that run inside the test process, so a test
+//! needs no Redis and no sockets. Its clients are ordinary [`Redlock`]s, which use the same quorum,
+//! retries and quarantine as with real servers. (A server that may have lost data is in
+//! *quarantine*: it grants no locks until the locks that it may have forgotten have expired.)
 //!
-//! All times are tokio's. With `start_paused = true`, hours pass in milliseconds.
+//! A test can pause a server, delay or drop its messages, restart it without its data, and more:
+//! see [`SimulatedServer`]. A [`Checker`] reports if two workers held the same lock at the same
+//! time.
+//!
+//! The servers and their clients use tokio's clock. So with `#[tokio::test(start_paused = true)]`,
+//! a test does not have to wait for timeouts and TTLs: hours pass in milliseconds.
 //!
 //! [`Redlock`]: crate::Redlock
 //!

@@ -1,8 +1,11 @@
-//! Backdating, for the simulator of this project: if a server has granted no lock since its start,
-//! its quarantine counts from that start, and so ends early.
+//! Backdates the quarantines of simulated servers, for this project's own simulator.
 //!
-//! Simulated servers in the tests of users do not apply this rule, so a quarantine there always
-//! lasts one `max_ttl`.
+//! A server is *fresh* if it has granted no lock since it started. It can then only have forgotten
+//! locks from before that start. So if all servers are fresh, each quarantine counts from the start
+//! of its server instead of from the first contact, and ends early.
+//!
+//! This rule applies only after `Cluster::date_quarantines`. In users' tests, a quarantine
+//! therefore always lasts one `max_ttl`.
 
 use super::server::{Accepted, Server, SimulatedState};
 use crate::protocol::op::{Op, QuarantineEndReason};
@@ -12,12 +15,14 @@ use crate::quarantine::state::State;
 /// The state for backdating a server's quarantine to the start of the server.
 #[derive(Debug, Default)]
 pub(in crate::testing) struct Dating {
+    /// True if clients backdate the quarantines of this server.
     pub(in crate::testing) is_on: bool,
-    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript).
-    /// Only that connection found the script missing, and so knows that the server has granted no
-    /// lock since its start.
+    /// The number of the first connection that loaded the
+    /// [`CanaryScript`](crate::node::redis::scripts::CanaryScript) since the server started. Every
+    /// client loads this script before it asks for a lock. So only the first connection finds the
+    /// script missing, which tells it that the server is fresh.
     canary_loaded_by: Option<i64>,
-    /// The number of quarantines that ended by [`QuarantineEndReason::Fresh`].
+    /// The number of quarantines that ended early, with the reason [`QuarantineEndReason::Fresh`].
     pub(in crate::testing) early_quarantine_ends: usize,
 }
 
@@ -36,8 +41,8 @@ impl SimulatedState {
         self.dataset.spoil_history();
     }
 
-    /// Runs a command about the server's state. If the command ends a quarantine early, this
-    /// increments `early_quarantine_ends`.
+    /// Runs a command of the quarantine script. If the command ends a quarantine early because the
+    /// server is fresh, increments `early_quarantine_ends`.
     pub(super) fn run_counted(
         &mut self,
         parameters: &QuarantineParameters,
@@ -55,7 +60,8 @@ impl SimulatedState {
 
 impl Server {
     /// Returns the `Op::Backdate` that a real client sends after its handshake, if the server is in
-    /// quarantine and has granted no lock since its start.
+    /// quarantine and `connection` has found it fresh. Returns `None` otherwise, and also if
+    /// backdating is off or the client has a `max_clock_skew`.
     pub(super) fn date(
         &self,
         connection: Accepted,

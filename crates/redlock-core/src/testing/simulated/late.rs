@@ -1,24 +1,28 @@
-//! Counts what happens to connections that have missed a deadline. Only the simulator of this
-//! project uses these counts.
+//! Counts how often clients go back to a late connection. Only this project's simulator uses these
+//! counts.
+//!
+//! A *late connection* has missed a deadline, and is kept while the client opens a new one (see
+//! `node/lane/late.rs`). It *catches up* when all its overdue replies have been read, and the
+//! client may then use it again.
 
 use std::ops::AddAssign;
 
 use super::server::SimulatedState;
 
-/// How often the clients of a cluster have used a connection again after its replies were late.
+/// How often the clients of a cluster went back to a connection that had missed a deadline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CatchUps {
     /// The number of connections that were used again.
     pub all: usize,
-    /// How many of these connections had a server that was flushed while the replies were late.
+    /// How many of `all` had their server flushed while the replies were overdue.
     pub across_flush: usize,
-    /// How many of these connections had a server that restarted while the replies were late.
+    /// How many of `all` had their server restarted while the replies were overdue.
     pub across_restart: usize,
-    /// How many of these connections had a server that failed over while the replies were late.
+    /// How many of `all` had their server fail over while the replies were overdue.
     pub across_failover: usize,
-    /// How many connections were used again although a late reply was still unread, or should have
-    /// ended them. Each such connection is a violation.
+    /// How many of `all` must not have been used again: an overdue reply was still unread, or was
+    /// an error that makes the connection unusable. Any number above zero is a bug in the client.
     pub forbidden: usize,
 }
 
@@ -32,7 +36,7 @@ impl AddAssign for CatchUps {
     }
 }
 
-/// How often a server has lost its data in each way.
+/// How often a server has been flushed, restarted and failed over, up to some moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Losses {
     flushes: u64,
@@ -46,12 +50,16 @@ impl Losses {
     }
 }
 
-/// What has happened between a missed deadline and the reading of the late replies.
+/// What has happened to a connection and its server between a missed deadline and the reading of
+/// the overdue replies.
 #[derive(Debug)]
 pub(super) struct Lateness {
+    /// The server's counts when the lane first polled for the overdue replies.
     pub(super) at_deadline: Losses,
+    /// The server's counts when the lane last polled for the overdue replies.
     pub(super) at_last_reply: Losses,
-    /// Whether one of the late replies ends the connection.
+    /// True if one of the overdue replies is an error after which the client has to close the
+    /// connection.
     pub(super) has_ended: bool,
 }
 

@@ -1,8 +1,11 @@
-//! Simulated servers, and clients of them.
+//! The implementation of the simulated servers and their clients.
 //!
-//! A client uses the lanes, batches, windows and deadlines of the production code. Only the
-//! [`Link`] differs: it carries calls to a [`Dataset`] instead of bytes to a socket. All times are
-//! tokio's, so a run with paused time is reproducible.
+//! A simulated client runs the production code of a [lane](crate::node::lane), the queue and
+//! connection that carry commands to one server. So it has the same batches, in-flight window and
+//! deadlines. Only the [`Link`], the connection below the lane, differs: it passes calls to an
+//! in-memory [`Dataset`] instead of writing bytes to a socket.
+//!
+//! All timers use tokio's clock, so a run with paused time is reproducible.
 //!
 //! [`Link`]: crate::node::lane::link::Link
 //! [`Dataset`]: crate::node::memory::dataset::Dataset

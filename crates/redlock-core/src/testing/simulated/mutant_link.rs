@@ -1,4 +1,4 @@
-//! The connection of a client that may make a deliberate mistake about calls and their replies.
+//! Injects the deliberate bugs that concern calls and their replies into a simulated connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,24 +18,27 @@ use crate::protocol::answer::Vote;
 use crate::protocol::reply::Reply;
 use crate::protocol::votes::ServerAnswer;
 
-/// A wrapper around a `SimulatedLink`. It changes nothing unless its client has a [`Mutant`].
+/// A wrapper around a `SimulatedLink`. It counts how often the connection is used again after a
+/// missed deadline (`CatchUps`), and changes calls and replies only if its client has a [`Mutant`].
 pub(crate) struct MutantLink {
     link: SimulatedLink,
     client: Arc<Client>,
     server: usize,
-    /// The number of calls whose replies have not been read yet.
+    /// The number of calls that the lane has written, and for which it has not been given replies
+    /// yet.
     in_flight: usize,
-    /// The calls whose replies have not really been read. Only a mistake makes this number differ
-    /// from `in_flight`.
+    /// The number of calls that were sent to the server, and whose real replies have not been read
+    /// yet. It differs from `in_flight` only if a `Mutant` skips a call or makes up replies.
     unread: usize,
     /// The replies to the last call, if another call was in flight when they arrived.
     /// `Mutant::CountsTwice` returns them again for that next call.
     last: Option<Vec<Reply>>,
-    /// The timer after which `Mutant::IgnoresMissingAnswer` abandons the oldest call. It fires just
-    /// before the lane's deadline, so that the lane keeps the connection.
+    /// The timer after which `Mutant::IgnoresMissingAnswer` gives up on the oldest call, and makes
+    /// up a timeout as its reply. The timer fires just before the lane's own deadline, so the lane
+    /// sees no missed deadline and keeps using the connection.
     gives_up: Option<Pin<Box<Sleep>>>,
     gives_up_after: Duration,
-    /// Set from a missed deadline until the connection is used again.
+    /// `Some` from a missed deadline until the connection is used again.
     lateness: Option<Lateness>,
 }
 
@@ -59,15 +62,17 @@ impl MutantLink {
         }
     }
 
-    /// Records that the lane asks for the replies to a call whose deadline has passed.
+    /// Updates `lateness` when the lane polls for the replies to a call that has missed its
+    /// deadline.
     fn note_lateness(&mut self) {
         let losses = Losses::of(&self.link.server().state.lock());
         let first = Lateness { at_deadline: losses, at_last_reply: losses, has_ended: false };
         self.lateness.get_or_insert(first).at_last_reply = losses;
     }
 
-    /// Records whether late replies end the connection. `Mutant::TrustsLateReplies` then hides them
-    /// from the lane.
+    /// If `replies` are overdue, records whether one of them is an error after which the lane has
+    /// to close the connection. `Mutant::TrustsLateReplies` also removes those errors, so that the
+    /// lane never sees them.
     fn check_late_replies(&mut self, replies: &mut Vec<Reply>) {
         let Some(lateness) = &mut self.lateness else { return };
         let is_harmless = |reply: &Reply| !matches!(reply, Reply::Lost(_) | Reply::Unfit(_));
@@ -77,7 +82,8 @@ impl MutantLink {
         }
     }
 
-    /// The wrong replies that the client's [`Mutant`] substitutes for those of the server, if any.
+    /// Returns the made-up replies that the client's [`Mutant`] gives to `call`, or `None` if the
+    /// server's real replies are to be read.
     fn mistaken_replies(&mut self, cx: &mut Context<'_>, call: &Call) -> Option<Vec<Reply>> {
         let mutant = self.client.mutant()?;
         let count = match call {
@@ -109,8 +115,8 @@ impl Link for MutantLink {
     }
 
     fn id(&self) -> Option<&ConnectionId> {
-        // Hide the id of the connection for this mistake. A client can't kill a connection whose id
-        // it does not know, so commands on the old connection can still arrive.
+        // `Mutant::ReleaseOvertakes` hides the id of the connection. A client can't kill a
+        // connection whose id it does not know, so commands on the old connection can still arrive.
         if self.client.mutant() == Some(Mutant::ReleaseOvertakes) {
             return None;
         }

@@ -1,4 +1,5 @@
-//! Notifications of changed keys, like those of `CLIENT TRACKING`. An expiry is not announced.
+//! Simulates the notifications that `CLIENT TRACKING` sends when a key changes. A key that merely
+//! expires causes no notification here.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,12 +15,13 @@ use crate::key::Key;
 use crate::node::Watch;
 use crate::token::Token;
 
-/// The watches of each key. Each watch is stored as the token that it has read last, and a sender.
-/// Dropping the sender notifies the watch.
+/// The watches of each key. A watch is stored as a pair: the token that the key had when the watch
+/// last read it (`None` if the key was free), and a sender. Dropping the sender notifies the watch.
 pub(super) type Tracked = HashMap<Key, Vec<(Option<Token>, oneshot::Sender<()>)>>;
 
 impl SimulatedState {
-    /// Notifies the watches of the keys that a message has changed.
+    /// Notifies each watch whose key appears in the `executed` message, if the token of the key
+    /// differs from the one that the watch has read.
     pub(super) fn notify(&mut self, executed: &Content, micros: u64) {
         let (Content::Votes { votes: batch, .. }
         | Content::Script(batch, _)
@@ -36,7 +38,7 @@ impl SimulatedState {
     }
 }
 
-/// A watched key on a simulated server.
+/// Watches one key on a simulated server, for a request that waits until the key is free.
 pub(super) struct SimulatedWatch {
     server: Arc<Server>,
     key: Key,
