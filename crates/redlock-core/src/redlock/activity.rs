@@ -1,4 +1,4 @@
-//! What this process shows of its locks: the keys that it holds and waits for, and its metrics.
+//! Lists the keys that this process holds and waits for, and registers its metrics.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::lock::held::HeldLock;
 use crate::redlock::Redlock;
 use crate::telemetry::register_lock;
 
-/// The largest number of keys in a list.
+/// The largest number of keys that `held` and `waiting` return.
 const MAX_LISTED: usize = 1_000;
 
 /// A lock that this process holds, as [`Redlock::held`] returns it.
@@ -25,7 +25,7 @@ pub struct HeldKey {
     pub held_for: Duration,
     /// The time for which the lock is still valid.
     pub remaining: Duration,
-    /// Whether the lock is renewed.
+    /// True if the lock is [renewed](crate::LockRequest::renew) automatically.
     pub is_renewed: bool,
 }
 
@@ -56,8 +56,8 @@ pub struct WaitingKey {
 
 /// # The locks of this process
 impl Redlock {
-    /// Returns the locks that this process holds, the oldest first: up to 1,000 of them. Keys may
-    /// be secret, so show them to operators only.
+    /// Returns up to 1,000 locks that this process holds, the oldest first. Keys may contain
+    /// confidential data, so show them to operators only.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -83,9 +83,9 @@ impl Redlock {
     /// most requests come first. The holder of such a key may be another task of this process, or
     /// another process.
     ///
-    /// Requests that [share](crate::guide::sharing) a key are listed under that key with a suffix.
-    /// For example, those that wait for one of five permits of `provider:acme` are listed under
-    /// `provider:acme#of 5`.
+    /// Requests for a [semaphore or a read-write lock](crate::guide::sharing) are listed under
+    /// their key with a suffix. For example, those that wait for one of five permits of
+    /// `provider:acme` are listed under `provider:acme#of 5`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -108,8 +108,9 @@ impl Redlock {
         keys
     }
 
-    /// For the layers of `tower-redlock`: publishes the counters of incidents before the first lock
-    /// with this name is requested.
+    /// Publishes the counters of failures for the locks with this name and for the servers, with
+    /// the value 0, so that an alert sees their first increase. The layers of `tower-redlock` call
+    /// this before their first lock is requested.
     pub(crate) fn register_metrics(&self, name: &'static str) {
         register_lock(name);
         self.context.register_servers();

@@ -1,4 +1,5 @@
-//! The calls of `tower_redlock::once::Once` for which `finish_jobs` waits.
+//! Tracks the running calls of `tower_redlock::once::Once`, so that `finish_jobs` can wait for
+//! them.
 
 use tokio::sync::watch;
 
@@ -9,13 +10,13 @@ use super::Redlock;
 pub struct RunningCall(watch::Receiver<bool>);
 
 impl RunningCall {
-    /// Returns whether `finish_jobs` refuses new calls.
+    /// Returns `true` if `finish_jobs` has begun to reject new calls.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Waits until `finish_jobs` refuses new calls.
+    /// Waits until `finish_jobs` begins to reject new calls.
     ///
     /// # Cancel safety
     ///
@@ -26,13 +27,14 @@ impl RunningCall {
 }
 
 impl Redlock {
-    /// Registers a call. The caller checks [`RunningCall::is_refused`] afterwards, so a concurrent
-    /// `finish_jobs` either waits for the call or has refused it.
+    /// Registers a call. The caller has to check [`RunningCall::is_refused`] afterwards. In this
+    /// order, a concurrent `finish_jobs` either waits for the call, or the caller sees that the
+    /// call is rejected.
     pub(crate) fn begin_call(&self) -> RunningCall {
         RunningCall(self.context.refuses_calls.subscribe())
     }
 
-    /// Refuses new calls, and waits for those that are running.
+    /// Rejects new calls, and waits until the running calls have ended.
     pub(super) async fn finish_calls(&self) {
         let calls = &self.context.refuses_calls;
         calls.send_replace(true);

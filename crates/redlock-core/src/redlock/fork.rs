@@ -1,4 +1,4 @@
-//! The state of a [`Redlock`](crate::Redlock) in each process that has a copy of it.
+//! Gives a forked child process its own state for its copy of a [`Redlock`](crate::Redlock).
 //!
 //! A forked child can't use the state of its parent: the parent's threads are missing, its
 //! connections are still shared with the parent, and a mutex may have been copied while it was
@@ -32,7 +32,7 @@ impl ProcessContext {
     fn in_child(&self) -> &Arc<Context> {
         let Contexts { first, of_child } = &*self.0;
         // If the locks are in memory, or the `Redlock` is closed, keep the parent's context, which
-        // refuses the child's requests. A new context in memory would be unsafe, because its locks
+        // rejects the child's requests. A new context in memory would be unsafe, because its locks
         // would not exclude those of the parent.
         let has_servers = first.config.all_groups().any(|group| !group.servers().is_empty());
         if !has_servers || first.closing.initialized() {
@@ -40,7 +40,8 @@ impl ProcessContext {
         }
         of_child.get_or_init(|| {
             // Reseed the random number generator. Each child inherits the generator's state, so all
-            // children would otherwise draw the same ids for probes, quarantines and incarnations.
+            // children would otherwise draw the same random ids, which have to be unique: those of
+            // probes, quarantines and incarnations (a server's periods without data loss).
             fastrand::seed(fastrand::u64(..) ^ u64::from(process::id()));
             Self::new(Context::new(Config::clone(&first.config), nodes_of))
         })

@@ -20,8 +20,8 @@ const CHECK_TTL: Duration = Duration::from_secs(1);
 impl Redlock {
     /// Checks that a majority of every group would grant a lock on a free key now.
     ///
-    /// It acquires such a lock on a dedicated key, and releases it. Servers that are full, refuse
-    /// writes or are in quarantine therefore do not count as ready.
+    /// The check locks a dedicated key, and releases it again. Servers that are full, reject writes
+    /// or are in quarantine therefore do not count as ready.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -61,13 +61,14 @@ impl Redlock {
         ready
     }
 
-    /// Returns the health of every group, in the order of the configuration, for a readiness
-    /// endpoint. During a resharding, the list ends with the groups that only the previous
-    /// configuration has.
+    /// Returns the health of every group of servers, for example for a readiness endpoint. The
+    /// groups are in the order of the configuration. During a resharding, the list ends with the
+    /// groups that only the previous configuration has.
     ///
-    /// Unlike [`ready`](Self::ready) it waits for all servers, and a server that does not answer is
-    /// no error. It waits for one server deadline, and for at least 1 second if a server was never
-    /// connected.
+    /// Unlike [`ready`](Self::ready), this method waits for the answers of all servers. A server
+    /// that does not answer is listed in the result, and causes no error. The method waits for such
+    /// a server for one server deadline (500 ms by default), or for at least 1 second if it has
+    /// never been connected.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -103,7 +104,8 @@ impl Redlock {
         Ok(health)
     }
 
-    /// Enqueues a command to each group that locks a new random key, and returns the claims.
+    /// Enqueues a command to each group that locks a new random key. Returns a [`Claim`] for each
+    /// group, through which the caller awaits the votes and releases the key.
     fn health_checks(&self) -> Result<Vec<Claim>, LockError> {
         let config = self.config();
         let ttl = CHECK_TTL.min(config.max_ttl());

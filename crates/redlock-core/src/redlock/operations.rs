@@ -11,11 +11,11 @@ use crate::tasks::yielding::cooperate;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Provisioned {
-    /// All servers were new, and vote now.
+    /// All servers were new. Their quarantine was ended, so they grant locks from now on.
     New,
     /// Some servers were in use already, and nothing was done. In
-    /// [`Safety::Plain`](crate::config::Safety::Plain) this is always the result, because servers vote at
-    /// once there.
+    /// [`Safety::Plain`](crate::config::Safety::Plain) this is always the result, because that mode
+    /// has no quarantine to end.
     InUse,
 }
 
@@ -25,13 +25,14 @@ impl Redlock {
     ///
     /// A new server looks like a server that has lost its data. Without this call, a new server is
     /// therefore in [quarantine](crate::guide::default_mode) until it has run for one
-    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). On a server with a replica, on a cluster and
-    /// with Redis 6.2, the `max_ttl` counts from the server's first use instead of from its start.
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). On a server with a replica, on a Redis
+    /// Cluster and with Redis 6.2, this time counts from the server's first use instead of from its
+    /// start.
     ///
     /// Call this only on servers that the test has just started. Servers that have lost their data
     /// look the same, and would grant locks that are still held. So in production, run
-    /// `redlock provision` once, in the script that sets the servers up. The call does nothing if any
-    /// server of a group is in use already.
+    /// `redlock provision` once, in the script that sets the servers up. The call does nothing if
+    /// any server of a group is in use already.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -49,15 +50,17 @@ impl Redlock {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, some servers may vote and others not. The others vote when their
-    /// quarantine is over.
+    /// If the future is dropped, only some of the servers may have left their quarantine. The other
+    /// servers grant locks once their quarantine has run out.
     #[cfg(feature = "test-util")]
     #[cfg_attr(docsrs, doc(cfg(feature = "test-util")))]
     pub async fn provision(&self) -> Result<Provisioned, LockError> {
         self.provision_for_cli().await
     }
 
-    /// For `redlock provision`, which first looks for locks that the servers have forgotten.
+    /// Does the work of `provision`, without needing the `test-util` feature. The
+    /// `redlock provision` command calls this after it has looked for locks that the servers may
+    /// have forgotten.
     pub(crate) async fn provision_for_cli(&self) -> Result<Provisioned, LockError> {
         cooperate().await;
         let context = &self.context;
@@ -80,14 +83,15 @@ impl Redlock {
         Ok(Provisioned::New)
     }
 
-    /// Ends a resharding: the servers refuse processes with the
-    /// [`previous`](crate::config::ConfigBuilder::previous) groups, and accept processes with the new ones
-    /// alone.
+    /// Ends a resharding. Afterwards, the servers reject processes that know only the
+    /// [`previous`](crate::config::ConfigBuilder::previous) groups, and accept processes that know
+    /// only the new groups.
     ///
     /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the
-    /// earlier steps first. Call it in one process, after all processes have the new groups and
-    /// `previous`. It takes one [`max_ttl`](crate::config::ConfigBuilder::max_ttl), and about 2 seconds
-    /// more for each server. In [`Safety::Plain`](crate::config::Safety::Plain), it does nothing.
+    /// earlier steps first. Call it in one process, after all processes have been configured with
+    /// both the new groups and `previous`. It takes one
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl), and about 2 seconds more for each
+    /// server. In [`Safety::Plain`](crate::config::Safety::Plain), it does nothing.
     ///
     /// ```no_run
     /// # async fn finish() -> Result<(), Box<dyn std::error::Error>> {
@@ -104,14 +108,14 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) unless all servers vote. The old settings may
-    /// be refused by then, so repair the server and call it again;
-    /// [`Invalid`](crate::ErrorKind::Invalid) if the configuration has no `previous` groups;
-    /// [`Closed`](crate::ErrorKind::Closed).
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): a server does not vote. Other servers may
+    ///   already reject the old configuration, so repair the server and call this method again.
+    /// - [`Invalid`](crate::ErrorKind::Invalid): the configuration has no `previous` groups.
+    /// - [`Closed`](crate::ErrorKind::Closed): [`shutdown`](Self::shutdown) was called.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, some servers may already refuse processes that know only the
+    /// If the future is dropped, some servers may already reject processes that know only the
     /// previous groups. Processes that have the `previous` setting are not affected. Call this
     /// method again to finish the resharding.
     pub async fn finish_resharding(&self) -> Result<(), LockError> {

@@ -1,4 +1,5 @@
-//! The lock service that the clones of a configuration share.
+//! Converts a [`Config`] into a [`Redlock`], so that all clones of one configuration share the same
+//! `Redlock`. This module calls the shared state of such a `Redlock` a *service*.
 
 use std::sync::{Arc, Weak};
 
@@ -10,7 +11,7 @@ use super::fork::ProcessContext;
 use crate::config::Config;
 use crate::lock::context::Context;
 
-/// The lock services that were converted from configurations.
+/// The services that `Redlock::from` has created in this process.
 static SERVICES: Mutex<Vec<SharedService>> = Mutex::new(Vec::new());
 
 struct SharedService {
@@ -39,14 +40,15 @@ struct SharedService {
 /// # Ok(()) }
 /// ```
 ///
-/// A configuration does not keep its service alive. The conversion creates another service in these
-/// cases:
+/// A configuration does not keep its `Redlock` alive. The conversion creates a new `Redlock` in
+/// these cases:
 ///
-/// - The earlier service was closed or dropped, or belongs to the parent of this process.
-/// - The earlier service was created in another runtime, and has servers but no
-///   [`own_thread`](crate::config::ConfigBuilder::own_thread). It is not shared, because its connections
-///   stop whenever that runtime stops. The locks of the two services still exclude each other on
-///   the servers.
+/// - The earlier `Redlock` was closed or dropped, or was created by the parent process before a
+///   `fork`.
+/// - The earlier `Redlock` was created in another runtime, uses Redis servers, and does not have
+///   [`own_thread`](crate::config::ConfigBuilder::own_thread) set. It is not shared, because its
+///   connections stop whenever that runtime stops. The locks of the two `Redlock`s still exclude
+///   each other on the servers.
 impl From<Config> for Redlock {
     fn from(config: Config) -> Self {
         let needs_runtime = !config.memory && !config.settings.own_thread;
@@ -75,7 +77,8 @@ impl From<Config> for Redlock {
     }
 }
 
-/// Returns the service if it still grants locks in this process.
+/// Returns the context of the service, unless the service was dropped or closed, or belongs to the
+/// parent of this forked process.
 fn open(service: &SharedService) -> Option<Arc<Context>> {
     let context = service.context.upgrade()?;
     (context.check_process().is_ok() && context.check_not_closed().is_ok()).then_some(context)

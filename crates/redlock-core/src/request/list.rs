@@ -1,12 +1,17 @@
-//! The acquisition of several locks: all of them, or none.
+//! Acquires a *list* of keys, as `lock_all` does: either all keys are locked, or none.
 //!
-//! A list waits for one key at a time, and tries the keys after it in portions, which takes one round
-//! trip for each portion if they are free. It keeps only the keys before a busy one, so all lists wait
-//! in the same order and can't deadlock.
+//! A list locks its keys in sorted order. It waits for one key at a time, and then tries the
+//! following keys in chunks without waiting. If they are free, each chunk takes one round trip. If
+//! a key is *busy* (its attempt fails), the list keeps only the keys before it, and waits for the
+//! busy key. So a list never waits for a key while it holds a later one, and two lists can't
+//! deadlock.
 //!
-//! No such order exists for keys with aliases, because other lists lock the aliases in their own
-//! order. So a list with aliases waits only while it holds nothing, although busy keys can starve it.
-//! It could deadlock in the order of its names (`model --mutant M154`), and of its hashes (M157).
+//! Sorting does not help if keys have aliases. An alias is a second Redis key of the same lock,
+//! such as the hash of its name, and two hashes can sort in the opposite order of their names. A
+//! list that waited in the order of its names could deadlock with a list of the hashes
+//! (`model --mutant M154`). In the order of its hashes, it could deadlock with a list of the names
+//! (M157). So a list with aliases waits only while it holds no key. The price is that busy keys can
+//! starve it.
 
 use std::collections::BTreeSet;
 use std::future::{Future, IntoFuture};
@@ -33,21 +38,26 @@ use crate::lock::fairness::Retry;
 use crate::lock::ticket::Ticket;
 use crate::telemetry::watched;
 
-/// A list that does not wait takes this many keys one by one. Of two short lists, one then gets all
-/// of its keys, and the other takes none that it can't keep.
+/// A list that can't wait locks this many keys one by one, before it tries the rest in chunks.
+///
+/// If two lists tried the same keys all at once, each could get some of them, and both would fail.
+/// One by one, the list that loses the first common key stops there, and the other list gets all of
+/// its keys.
 const ONE_BY_ONE: usize = 16;
 
-/// The shortest time over which lists with aliases spread their next beginnings.
+/// A list with aliases pauses for a random time before it starts over. The upper bound of that
+/// pause is the duration of its last try, but at least `MIN_SPREAD`.
 const MIN_SPREAD: Duration = Duration::from_millis(2);
 
-/// The first key that a list has tried in vain.
+/// The first key that `try_keys` could not lock, with the error of its attempt.
 struct Busy {
     index: usize,
     error: LockError,
 }
 
-/// Sorts the keys of a list, so that it locks each key of the servers once. An alias that the list
-/// has elsewhere is left out, because the list would otherwise wait for itself.
+/// Sorts the keys of a list and removes duplicates, so that the list locks each Redis key only
+/// once. If the alias of a key is also another key or alias of the list, the key loses its alias,
+/// because the list would otherwise wait for its own lock.
 pub(super) fn sorted(mut keys: Vec<Key>) -> Vec<Key> {
     keys.sort_unstable_by(|a, b| a.cmp(b).then_with(|| b.alias().cmp(&a.alias())));
     keys.dedup();
@@ -87,8 +97,9 @@ impl IntoFuture for LockRequest<Vec<Key>> {
             } else {
                 self.acquire_all(keys, until, &params, &mut guards).await
             };
-            // The first keys may have been set long ago, while the request waited for the later
-            // ones. They then need an extension to last for the TTL that the caller expects.
+            // If the request had to wait for its later keys, the first keys have used up a part of
+            // their TTL. If any lock has less than 90% of its validity left, extend all locks, so
+            // that they last for the TTL that the caller expects.
             let nearly_all = self.context.config.drift().validity_of(params.ttl).mul_f64(0.9);
             let has_aged = guards.iter().any(|guard| guard.remaining() < nearly_all);
             let has_min_hold = !self.options.min_hold.is_zero();
@@ -118,7 +129,8 @@ impl IntoFuture for LockRequest<Vec<Key>> {
 }
 
 impl LockRequest<Vec<Key>> {
-    /// Acquires the keys in their order. After an error, `guards` has those that were acquired.
+    /// Acquires the keys in sorted order, and adds their locks to `guards`. After an error,
+    /// `guards` contains the locks that were acquired so far.
     async fn acquire_all(
         &self,
         keys: &[Key],
@@ -136,15 +148,18 @@ impl LockRequest<Vec<Key>> {
                 let tried = Box::pin(self.try_keys(rest, portion, params, guards)).await;
                 let Err(busy) = tried else { break };
                 locked += busy.index;
-                // Begin small after a busy key, so that many of them cause few attempts in vain.
+                // After a busy key, start again with a chunk of one key. The attempts that follow a
+                // busy key in its chunk are wasted, so large chunks are costly if many keys are
+                // busy.
                 portion = 1;
             }
         }
         Ok(())
     }
 
-    /// Waits for one key, and tries the others. If one of them is busy, this releases all keys, and
-    /// begins again with the busy one.
+    /// Acquires a list with aliases. It waits for the first key, and tries the other keys without
+    /// waiting. If one of them is busy, it releases all keys, and starts over by waiting for the
+    /// busy key.
     async fn acquire_in_any_order(
         &self,
         keys: &[Key],
@@ -169,11 +184,15 @@ impl LockRequest<Vec<Key>> {
                 break;
             }
             replace(guards, Guards::new(Vec::new())).release().await;
-            // The keys that were busy come first, so that the next failure comes early.
+            // Move the busy key to the front. Keys that were busy before are then tried early, so
+            // if the next try fails too, it has locked only a few keys.
             keys[..=locked].rotate_right(1);
             portion = 1;
-            // Lists that wait for different keys can keep getting one each. So those of one process
-            // take turns, and those of several processes get out of step by a random pause.
+            // Two lists that wait for different keys can livelock: each gets one key, finds the
+            // other key busy, and starts over. To prevent that within this process, lists with the
+            // same smallest key take turns: only the list that has the ticket of the wait queue
+            // `queue` tries again. If that list fails again, it pauses for a random time, to get
+            // out of step with the lists of other processes.
             let mut ticket = match turn.take() {
                 Some(ticket) => {
                     let spread = context.now().since(began).max(MIN_SPREAD);
@@ -192,8 +211,9 @@ impl LockRequest<Vec<Key>> {
         Ok(())
     }
 
-    /// Tries the keys without a wait, and keeps those before the first busy one.
-    /// The first `portion` of them are tried together, and each further portion is twice as large.
+    /// Tries to lock `keys` without waiting, and adds the locks before the first busy key to
+    /// `guards`. The keys are tried in chunks. The first chunk has `portion` keys, and each further
+    /// chunk is twice as large, up to `keys_per_portion`.
     async fn try_keys(
         &self,
         keys: &[Key],
@@ -214,7 +234,8 @@ impl LockRequest<Vec<Key>> {
         Ok(())
     }
 
-    /// Acquires one key of the list. A writer gets several guards for it.
+    /// Acquires one key of the list. Returns one guard, or for a writer, a guard for each Redis key
+    /// that it locks.
     async fn acquire_one(
         &self,
         key: &Key,
@@ -232,7 +253,7 @@ impl LockRequest<Vec<Key>> {
         Ok(watched(name, acquire, |guards| identity(&guards[0])).await?.into())
     }
 
-    /// The rest of a wait that ends at `until`.
+    /// Returns the time that is left until `until`, or `None` if the request has no such deadline.
     fn left(&self, until: Option<Moment>) -> Option<Duration> {
         until.map(|until| until.since(self.context.now()))
     }
@@ -241,7 +262,10 @@ impl LockRequest<Vec<Key>> {
         self.left(until) == Some(Duration::ZERO)
     }
 
-    /// How many keys are tried together. The search for a slot may read all slots of its key.
+    /// Returns the largest number of keys in one chunk, so that a chunk involves about `PORTION`
+    /// Redis keys at most. A key with slots counts once for each slot, because the search for a
+    /// free slot may read all of them. For example, a chunk has 512 ordinary locks, but only 51
+    /// semaphores with 10 permits.
     fn keys_per_portion(&self) -> usize {
         let server_keys = match self.options.sharing {
             Sharing::Exclusive => 1,

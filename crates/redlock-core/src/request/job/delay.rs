@@ -9,8 +9,8 @@ use crate::cause::CauseKind;
 use crate::error::LockError;
 use crate::report::ServerReport;
 
-/// The reason why a machine can't read the key: the lock servers don't answer, or the machine's
-/// resolver is slow to look up their names.
+/// The reason why a machine can't read the key: the lock servers don't answer, or the machine's DNS
+/// resolver is slow to look up their host names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Servers,
@@ -34,10 +34,11 @@ impl Obstacle {
 pub(super) struct Delay {
     by_servers: Duration,
     by_resolver: Duration,
-    /// The time up to which the delay is counted.
+    /// When `count` was last called. The time since then has not been added to the delay yet.
     counted: Instant,
-    /// The cause of the current wait. It is `None` if the wait does not count as a delay. That is
-    /// the case if the servers answer, but are in quarantine or have no free permit.
+    /// The cause of the current wait, or `None` if the wait does not count as a delay. A wait does
+    /// not count if the servers answer, but are in quarantine or have no free permit of a
+    /// semaphore.
     pub(super) obstacle: Option<Obstacle>,
 }
 
@@ -72,6 +73,9 @@ impl Delay {
     /// that a slow resolver usually delays all machines, and if all of them gave up, none would run
     /// the job. The extra time is only a tenth, because it is taken from the half that is reserved
     /// for clock differences.
+    ///
+    /// For example, with a `min_hold` of 30 s, the servers may cause a delay of up to 15 s, and the
+    /// servers and the resolver together a delay of up to 18 s.
     pub(super) fn check(&self, min_hold: Duration) -> Result<(), LockError> {
         let whole = self.by_servers + self.by_resolver;
         let reason = if self.by_servers > min_hold / 2 {
@@ -154,7 +158,8 @@ mod tests {
         let all = async {
             tokio::join!(
                 is_named("redis://late.test", Duration::ZERO),
-                // The first attempt of these to connect ends before the lookup does.
+                // With Sentinel and Cluster, the first attempt to connect times out while the DNS
+                // lookup is still running. The resolver must still be the obstacle afterwards.
                 is_named("redis+sentinel://late.test/main", Duration::from_secs(2)),
                 is_named("redis+cluster://late.test", Duration::from_secs(5)),
             )

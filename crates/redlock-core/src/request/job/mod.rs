@@ -1,5 +1,11 @@
-//! The acquisition of a job, in a service and in `redlock run`. It has two separate waits: for the
-//! lock servers (`server_wait`), and for another holder of the key (`wait`).
+//! Acquires the lock of a *job*, which is a request with the `server_wait` option. Services and
+//! `redlock run` both use this code.
+//!
+//! A job has two separate waits: `server_wait` for unavailable servers, and `wait` for another
+//! holder of the key. A job that also has a `min_hold` is a *scheduled job*: all machines request
+//! it at about the same time, one of them runs it, and the others skip it. A machine also skips a
+//! scheduled job if it can't tell whether another machine has run it. The submodules detect those
+//! cases.
 
 mod delay;
 mod doubt;
@@ -33,11 +39,14 @@ use crate::telemetry::{note_attempt, shown};
 /// the votes.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The pause between attempts during an outage, which can end at any time.
+/// The pause between attempts during an outage. It is short, because the outage can end at any
+/// time.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The most slots that a scheduled job reads before an attempt, so that a key with many permits
-/// stays cheap. Such a job is meant to run many times, and may take a further slot that expires.
+/// A scheduled job on a semaphore reads at most this many slots before each attempt, to limit the
+/// cost of a key with many permits. The job does not notice when one of the unread slots expires,
+/// and may then lock that slot. This is acceptable, because a job with so many permits is meant to
+/// run many times.
 const MAX_READ_SLOTS: usize = 8;
 
 /// The result of one or more attempts. After an error in the inner `Result`, the job may try again.
@@ -67,7 +76,8 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Locks the key and begins `min_hold`, unless the job is left to other machines.
+    /// Locks the key and begins `min_hold`. A scheduled job fails with `Closed` if this process is
+    /// stopping, and so leaves the job to other machines.
     pub(super) async fn lock(
         mut self,
         server_wait: Duration,
@@ -86,12 +96,12 @@ impl<'r> Job<'r> {
         let lock = &guard.lease().0;
         lock.store_long_hold(options.min_hold).await?;
         // Begin `min_hold` before reading the `finishing_jobs` flag. A concurrent `finish_jobs`
-        // then either sees the hold and waits for this job, or has already set the flag, which
-        // stops the job here.
+        // then either sees a lock with `min_hold` and waits for this job, or has already set the
+        // flag, in which case the job is skipped here.
         //
-        // Only that flag is checked here. A process that is stopping but has not called
-        // `finish_jobs` yet still runs the job, because other machines may have seen the locked key
-        // and skipped the job.
+        // `refuses_jobs` is deliberately not checked again. A process that is stopping but has not
+        // called `finish_jobs` yet still runs the job, because other machines may have seen the
+        // locked key and skipped the job.
         lock.begin_min_hold(options.min_hold);
         let is_open = if context.finishing_jobs.initialized() {
             Err(self.leave_to_others())
@@ -118,7 +128,8 @@ impl<'r> Job<'r> {
         LockError::stopping()
     }
 
-    /// Whether one machine runs the job, and the other machines skip it.
+    /// True if this is a scheduled job: it has a `min_hold`, so one machine runs it and the other
+    /// machines skip it.
     fn is_scheduled(&self) -> bool {
         !self.request.options.min_hold.is_zero()
     }
@@ -127,7 +138,8 @@ impl<'r> Job<'r> {
         self.request.slots(self.key).is_some()
     }
 
-    /// The key of the job, or the keys of its first slots.
+    /// Returns the key of the job. If the key has slots, returns the keys of its first `max_slots`
+    /// slots instead.
     fn keys(&self, max_slots: usize) -> Vec<Key> {
         match self.request.slots(self.key) {
             Some(slots) => slots.keys_in_order().take(max_slots).collect(),
@@ -143,8 +155,9 @@ impl<'r> Job<'r> {
             };
             report(&error, left);
             match self.wait_for_servers(&mut left, needs_operator(&error)).await? {
-                // The servers are back. Other machines have waited for them too, so the attempts
-                // may have collided, with no machine getting a majority. Try again.
+                // The servers are back, but the attempt was denied. Other machines have waited for
+                // the servers too, so their attempts may have collided without any machine getting
+                // a majority. Try again.
                 Err(error) if error.is_contended() => {}
                 // The cause of the outage has changed to one that only an operator can fix. The
                 // next iteration of the loop reports the new cause.
@@ -154,9 +167,12 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Retries until a majority of the servers votes, or no time is `left`. It also returns when
-    /// the cause of the outage changes to one that only an operator can fix, so that the caller can
-    /// report the new cause. `is_reported` says that the caller has already reported such a cause.
+    /// Retries until a majority of the servers votes, or until `left`, the rest of `server_wait`,
+    /// is used up.
+    ///
+    /// If the cause of the outage changes to one that only an operator can fix, this returns early,
+    /// so that the caller can report the new cause. It does not do so if `is_reported` is true,
+    /// which means that the caller has already reported such a cause.
     async fn wait_for_servers(&mut self, left: &mut Duration, is_reported: bool) -> Attempted {
         loop {
             let began = Instant::now();
@@ -186,10 +202,12 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If
-    /// the key is held but the servers were too slow to name its holder, the attempts continue
-    /// after `RETRY_PERIOD`. This extra time is subtracted from `left`, the rest of `server_wait`.
-    /// A [`Doubt`] has its own time for retries.
+    /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. There
+    /// are two cases in which the attempts continue for longer:
+    ///
+    /// - If the key is held but the servers were too slow to name its holder, the attempts continue
+    ///   for up to `left`, the rest of `server_wait`. The extra time is subtracted from `left`.
+    /// - If the votes are split and the job has a [`Doubt`], the doubt decides how long to retry.
     async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let began = Instant::now();
         let mut was_denied = false;
@@ -227,8 +245,8 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Waits for `pause` and a random time, so that machines that started together do not retry
-    /// together.
+    /// Waits for `pause` plus a random 20 to 100 ms, so that machines that started together do not
+    /// retry together.
     async fn pause(&self, pause: Duration) -> Result<(), LockError> {
         let apart = Duration::from_millis(fastrand::u64(20..=100));
         or_closed(&self.request.context.closing, sleep(pause + apart)).await
@@ -277,11 +295,16 @@ impl<'r> Job<'r> {
         Ok(self.keys(MAX_READ_SLOTS).iter().filter_map(|key| Read::post(key, context)).collect())
     }
 
-    /// Only a denial begins or ends a doubt, so the keys that were seen still count after an outage.
+    /// Updates the [`Doubt`] after an attempt, and records in it the keys that `reads` have seen.
+    ///
+    /// Only a denial (a `Contended` error) begins or ends a doubt. An outage leaves the doubt in
+    /// place, so the keys that were seen before the outage still limit the retries after it.
     fn update_doubt(&mut self, error: Option<&LockError>, began: Instant, reads: &[Read<'_>]) {
         if let Some(denial) = error.filter(|error| error.is_contended()) {
             self.doubt = self.doubt_after(denial, began);
-            // A key that ends on healthy servers has hidden no winner, so the next attempt may lock it.
+            // If no server has failed, the votes can't hide a machine that has won the lock. If the
+            // key is also free again by now, the next attempt may lock it. So don't record the
+            // reads, whose expiry times would make the job give up.
             let is_healthy = denial.split().is_some_and(|split| !split.has_failed_server);
             if is_healthy && denial.retry_after() == Some(Duration::ZERO) {
                 return;
@@ -294,12 +317,16 @@ impl<'r> Job<'r> {
 
     fn doubt_after(&mut self, denial: &LockError, began: Instant) -> Option<Doubt> {
         let LockRequest { context, options, .. } = self.request;
-        // Without a hold, a late retry could repeat a short job. Only permits allow that.
+        // A doubt prolongs the retries. Without `min_hold`, another machine could finish a short
+        // job and release its key meanwhile, and a late retry would run the job again. That is
+        // acceptable only for a key with slots, which allows several runs anyway.
         if !self.is_scheduled() && !self.has_slots() {
             return None;
         }
         let split = denial.split()?;
-        // Only a winner stores a long hold, so one server is enough to show it.
+        // Only a machine that has won the lock gives the key a TTL above `max_ttl`, when it stores
+        // its `min_hold`. So if even one server shows such a TTL, there is no doubt that another
+        // machine has the job.
         if context.config.is_long_hold(split.longest_lock) {
             return None;
         }
@@ -313,9 +340,9 @@ impl<'r> Job<'r> {
         Some(doubt)
     }
 
-    /// Whether a server may have evicted the key after another machine ran the job. No trace of
+    /// True if a server may have evicted the key after another machine ran the job. No trace of
     /// that run would be left, because a lock that was granted before the server's first eviction
-    /// has no copy in the server record.
+    /// has no eviction-proof copy in the server record.
     fn may_be_evicted(&self, key: &Key) -> bool {
         let (group, _) = self.request.context.locate(key);
         // Look back two quarantine lengths, because the fencing counters show only roughly when the
@@ -329,15 +356,16 @@ impl<'r> Job<'r> {
     }
 }
 
-/// Whether too few servers vote, and a later attempt may find more.
+/// True if too few servers have voted in time, and the cause is one that may go away while the job
+/// waits.
 fn is_outage(error: &LockError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired)
         && !has_majority_with(error, is_hopeless)
 }
 
-/// Whether waiting can't help: the URL or the settings of this process are wrong, or the server is
-/// no suitable Redis. Any other cause may still be fixed in time, such as an ACL user that is
-/// created just after its server starts.
+/// True if waiting can't help: the URL or the settings of this process are wrong, or the server is
+/// not Redis or is unsuitable for locks. Any other cause may still be fixed while the job waits.
+/// For example, a missing ACL user may be created just after its server starts.
 fn is_hopeless(cause: CauseKind) -> bool {
     matches!(
         cause,
@@ -350,7 +378,8 @@ fn is_hopeless(cause: CauseKind) -> bool {
     )
 }
 
-/// Whether the outage lasts until an operator changes a setting.
+/// True if a majority of the servers fails for a reason that lasts until an operator changes a
+/// setting, such as a wrong password.
 fn needs_operator(error: &LockError) -> bool {
     has_majority_with(error, CauseKind::is_permanent)
 }
@@ -361,7 +390,7 @@ fn has_majority_with(error: &LockError, has_cause: fn(CauseKind) -> bool) -> boo
     causes.filter(|cause| has_cause(*cause)).count() > servers.len() / 2
 }
 
-/// Whether so many servers are in quarantine that no machine can get a majority.
+/// True if at least half of the servers are in quarantine, so that no machine can get a majority.
 fn prevents_all_locks(error: &LockError) -> bool {
     let servers = error.servers();
     let is_quarantined =

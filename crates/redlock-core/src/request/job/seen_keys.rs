@@ -1,5 +1,9 @@
-//! The keys that have denied a scheduled job: when they expire, and whether one of them is too old
-//! for an attempt.
+//! Tracks the keys of other machines while the votes on a scheduled job are split.
+//!
+//! Each such key belongs either to a failed attempt, which soon releases it, or to a *winner*: a
+//! machine that has got the lock with the vote of a server that no longer answers. The
+//! [`Doubt`](super::doubt::Doubt) of the job needs two facts about these keys: when the first of
+//! them expires, and whether one is too old to belong to a failed attempt.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,16 +21,19 @@ use crate::protocol::votes::majority;
 use crate::report::{ServerAnswer, ServerReport};
 use crate::token::Token;
 
-/// A key whose remaining time is this close to the TTL of an attempt has just been set.
+/// If the remaining TTL of a key differs from the TTL of the job's attempts by less than this, the
+/// key counts as just set.
 const JUST_SET: Duration = Duration::from_secs(1);
 
-/// The longest attempt of `redlock run` by default, which may share its job with a service.
+/// The longest time that an attempt of `redlock run` takes with the CLI's default settings. A
+/// service has to allow for attempts of this length, because the CLI may compete for the same job.
 const ATTEMPT_OF_CLI: Duration = Duration::from_secs(5);
 
-/// A read of a key that is enqueued just before an attempt, and that nobody waits for.
+/// A read of a key, which is enqueued just before an attempt. Nobody awaits it: `SeenKeys::record`
+/// uses the answers that have arrived by the end of the attempt.
 ///
-/// A denial shows the key only after the attempt has waited for a silent server. By then the key of
-/// a winner may have expired, which would look as if a rival had given up.
+/// A denied attempt also reads the key, but only after it has waited for a silent server. By then
+/// the key of a winner may have expired, which would look as if a failed attempt had released it.
 pub(super) struct Read<'c> {
     group: &'c Group,
     round: Arc<Round>,
@@ -34,7 +41,8 @@ pub(super) struct Read<'c> {
 }
 
 impl<'c> Read<'c> {
-    /// Returns `None` for a key on a single server, which can't hide a winner.
+    /// Enqueues the read. Returns `None` if only one server votes on the key, because its vote
+    /// can't be split.
     pub(super) fn post(key: &Key, context: &'c Context) -> Option<Self> {
         let (group, full_key) = context.locate(key);
         if group.voters().are_single() {
@@ -50,12 +58,15 @@ impl<'c> Read<'c> {
 #[derive(Debug)]
 struct SeenKey {
     holder: Arc<str>,
-    /// The longest time to live that the key has had.
+    /// The TTL with which the key was presumably set: the TTL of this job's attempts, or the
+    /// longest remaining TTL that was read, if that is longer.
     ttl: Duration,
     age: Duration,
-    /// `None` for a key that has just been set. If its machine has won, it stays for a whole hold.
+    /// When the key expires. `None` if the key has just been set: if its machine has won, the key
+    /// stays for the whole `min_hold`, which is longer than this job retries.
     expiry: Option<Instant>,
-    /// Whether the holder has a majority, if the servers without a vote have its key too.
+    /// True if the holder would have a majority, assuming that all servers that did not vote have
+    /// its key too.
     may_have_majority: bool,
 }
 
@@ -63,9 +74,10 @@ struct SeenKey {
 pub(super) struct SeenKeys {
     /// The time to live with which an attempt of this job sets the key.
     ttl: Duration,
-    /// How long an attempt that fails may keep its key.
+    /// The longest time for which a failed attempt of another machine may keep its key before it
+    /// releases the key.
     longest_attempt: Duration,
-    /// The last that was seen of each key on each server.
+    /// The latest read of each key, by the address of the server.
     keys: HashMap<Key, HashMap<String, SeenKey>>,
 }
 
@@ -75,9 +87,11 @@ impl SeenKeys {
         Self { ttl, longest_attempt, keys: HashMap::new() }
     }
 
-    /// Records the answers that the reads have by now.
+    /// Records the answers to `reads` that have arrived so far.
     pub(super) fn record(&mut self, reads: &[Read<'_>]) {
-        // After an expiry, a missing key no longer shows that it was released.
+        // Once a recorded key has reached its expiry, record nothing more. A missing key could then
+        // be the expired key of a winner, and must not be taken for a key that a failed attempt has
+        // released.
         if self.first_expiry().is_some_and(|expiry| expiry <= Instant::now()) {
             return;
         }
@@ -113,8 +127,10 @@ impl SeenKeys {
         self.keys.values().flat_map(HashMap::values).filter_map(|key| key.expiry).min()
     }
 
-    /// Whether one machine has kept a key for longer than an attempt would. If two machines have
-    /// done so, at least one of them has left its key without winning, so age proves nothing.
+    /// True if the keys show a winner: exactly one machine has kept a key for longer than a failed
+    /// attempt would, and that machine may have a majority. If two machines have such old keys, at
+    /// least one of them has left its key behind without winning, so the age of a key proves
+    /// nothing.
     pub(super) fn show_winner(&self) -> bool {
         self.keys.values().any(|servers| {
             let mut old = servers.values().filter(|key| key.age >= self.longest_attempt);

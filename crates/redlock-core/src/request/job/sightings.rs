@@ -1,9 +1,9 @@
 //! Finds an earlier run of a scheduled job during a quarantine.
 //!
 //! A server in quarantine rejects every attempt without saying whether it has the key. If another
-//! machine has run the job, its key expires before the quarantine ends. A machine that only waited
-//! for the end of the quarantine would then find the key free, and run the job again. The machine
-//! therefore reads the key while it waits.
+//! machine has run the job, its key can expire before the quarantine ends. A machine that only
+//! waited for the end of the quarantine would then find the key free, and run the job again. So a
+//! waiting machine reads the key after each attempt, and skips the job if it finds a lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ const MIN_LOCK_AGE: Duration = Duration::from_secs(1);
 pub(super) struct Sighting {
     holder: Arc<str>,
     remaining: Duration,
-    /// Whether a majority of the servers has the key. If not, either the other servers have lost
-    /// the key, or the holder never got the lock.
+    /// True if a majority of the servers has the key with this holder. If not, either the other
+    /// servers have lost the key, or the holder never got the lock.
     is_on_majority: bool,
 }
 
@@ -46,14 +46,16 @@ impl Sighting {
 /// The reads of a job's key during a quarantine.
 #[derive(Debug, Default)]
 pub(super) struct Sightings {
-    /// The longest time to live that was seen, by key, server and holder.
+    /// The longest remaining TTL that was read for each key, server and holder. A later read shows
+    /// the key's age: for example, if the TTL has fallen from 9 s to 7 s, the key has existed for
+    /// at least 2 s.
     longest: HashMap<(Key, String, Arc<str>), Duration>,
 }
 
 impl Sightings {
-    /// Reads the key of the job, or the key of each permit. `attempt` is the error of an attempt
-    /// that has just failed because of a quarantine. If all of the keys are locked, this returns
-    /// one of those locks.
+    /// Reads `keys`, which are the key of the job or the keys of all its slots. If all of them are
+    /// locked, returns one of those locks. `attempt` is the error of an attempt that has just
+    /// failed because of a quarantine.
     pub(super) async fn look(
         &mut self,
         keys: &[Key],
@@ -89,9 +91,9 @@ impl Sightings {
             let has_lasted = longest.saturating_sub(remaining) >= MIN_LOCK_AGE;
             let copies = held.clone().filter(|(_, other, _)| *other == holder).count();
             let is_on_majority = copies > servers.len() / 2;
-            // A key counts as a lock once it has lasted for `MIN_LOCK_AGE`. A key on a majority
-            // counts at once if this server is in quarantine, because failed attempts set no keys
-            // on such a server.
+            // A key counts as a lock once it has lasted for `MIN_LOCK_AGE`. It counts at once if
+            // its holder has a majority and `server` is in quarantine. A server in quarantine
+            // accepts no attempts, so its key can't be left over from a failed attempt.
             let is_lock = has_lasted || (is_on_majority && is_quarantined(server, attempt));
             is_lock.then(|| Sighting { holder: Arc::clone(holder), remaining, is_on_majority })
         });

@@ -16,8 +16,9 @@ use crate::request::acquisition::Acquisition;
 use crate::token::Token;
 
 impl Acquisition<'_> {
-    /// Reads the slots `keys` on the servers, and returns those that may be free. Slots on whose
-    /// state no majority agrees come first, and slots that are known to be free come last.
+    /// Reads the slots `keys` on the servers, records the held ones in `denials`, and returns those
+    /// that may be free. Slots on whose state no majority agrees come first. Slots that are known
+    /// to be free come last, because `try_each` begins at the end of the list.
     pub(super) async fn read_free<'k>(
         &self,
         keys: Vec<&'k SlotKey>,
@@ -53,8 +54,10 @@ impl Acquisition<'_> {
 
 /// Waits until a read shows whether a slot is taken.
 ///
-/// If the servers that answer in time disagree, an attempt would need the vote of one that does not.
-/// Such a slot counts as taken, because each of these attempts would wait for another deadline.
+/// A slot also counts as taken if the servers that answered disagree, and another server has timed
+/// out. For example, one of three servers has the key, one does not, and the third is silent. An
+/// attempt on that slot would need the vote of the silent server, so trying each such slot would
+/// cost another deadline.
 async fn is_taken(group: &Group, round: &Arc<Round>) -> Majority {
     let needs_slow_server = |tally: &Tally| {
         tally.has_majority_voted() && tally.answers().contains(&ServerAnswer::TimedOut)
@@ -65,31 +68,34 @@ async fn is_taken(group: &Group, round: &Arc<Round>) -> Majority {
     }
 }
 
-/// Whether it is worth trying another slot after this error, or the same slot later.
+/// True if it is worth trying another slot after this error, or the same slot later.
 pub(super) fn is_temporary(error: &LockError) -> bool {
     matches!(error.kind(), ErrorKind::Contended | ErrorKind::Unavailable | ErrorKind::Expired)
 }
 
-/// Why no slot was acquired.
+/// Collects the reasons why slots could not be locked, from which the request's error is built.
 #[derive(Debug, Default)]
 pub(super) struct Denials {
     /// For each held slot, the time until it is free, if that is known.
     held: Vec<Option<Duration>>,
-    /// Whether the servers have reported any slot as held, which shows that they are available. A
+    /// True if the servers have reported any slot as held, which shows that they are available. A
     /// slot that this process holds does not count, because it is denied without asking the
     /// servers.
     voted: bool,
-    /// Whether any slot has a holder on a majority of the servers, or in this process.
+    /// True if any slot has the same holder on a majority of the servers, or is held in this
+    /// process.
     has_holder: bool,
-    /// The votes on the held slots that have no such holder.
+    /// The combined split votes of the slots that count as held, but have no holder on a majority
+    /// of the servers.
     split: Split,
-    /// Whether the holder of a slot is unknown, because servers did not answer the read in time.
+    /// True if the holder of a slot is unknown, because servers did not answer the read in time.
     has_unread_holder: bool,
     /// The last error other than contention, such as an outage.
     failure: Option<LockError>,
-    /// Whether `failure` concerns all slots, so that trying another slot is pointless.
+    /// True if `failure` concerns all slots, so that trying another slot is pointless.
     pub(super) is_outage: bool,
-    /// The slots on whose state no majority agreed, as in a group that is down.
+    /// The numbers of the slots on whose state no majority agreed, for example because their group
+    /// of servers is down.
     pub(super) undecided: Vec<u32>,
 }
 
