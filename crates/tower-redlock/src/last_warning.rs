@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A layer logs each kind of warning at most once in this time.
+/// A layer logs each kind of warning at most once per interval.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of a layer's last warning of one kind.
@@ -14,8 +14,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct LastWarning(Mutex<Option<Instant>>);
 
 impl LastWarning {
-    /// Returns whether to log a warning, and if so, stores the current time as that of the last
-    /// warning.
+    /// Returns `true` if the caller should log the warning, because none was logged within the last
+    /// [`WARNING_INTERVAL`]. In that case, a new interval begins.
     pub(crate) fn is_due(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
@@ -26,7 +26,8 @@ impl LastWarning {
     }
 }
 
-/// Logs a warning, or a debug event if the last warning is recent.
+/// Logs an event at the level WARN, or at DEBUG if the [`LastWarning`] `$last` is less than
+/// [`WARNING_INTERVAL`] ago.
 macro_rules! warn_if_due {
     ($last:expr, $($event:tt)+) => {
         if $last.is_due() {

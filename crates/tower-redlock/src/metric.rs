@@ -1,10 +1,10 @@
 //! Counters and gauges, for each supported version of the `metrics` crate.
 
-/// Makes a call such as `gauge!("name", "label" => value).set(1.0)`. Does nothing without the
-/// `metrics` feature.
+/// Updates a metric, as in `emit!(gauge!("name", "label" => value).set(1.0))`. Does nothing without
+/// the `metrics` feature.
 ///
-/// Each version of `metrics` has its own recorder, so the macro makes the call for both
-/// supported versions, and the labels are evaluated twice.
+/// Each version of the `metrics` crate has its own global recorder, so this macro updates the
+/// metric in both supported versions. The values of the labels are therefore evaluated twice.
 macro_rules! emit {
     ($kind:ident!($name:literal $(, $label:literal => $value:expr)*).$update:ident($amount:expr)) => {{
         let amount = $amount;

@@ -1,6 +1,6 @@
 //! Normalizes the headers of a request. Clients spell the same value in different ways, such as
-//! `bearer` and `Bearer`, and all must give the same lock, caller and record. The normalized form
-//! is called the *usual* spelling.
+//! `bearer` and `Bearer`, and all spellings must give the same lock key, caller and idempotency
+//! record. The code calls the normalized form the *usual* spelling.
 
 use std::borrow::Cow;
 
@@ -33,12 +33,13 @@ const SCHEMES: [&str; 18] = [
     "vapid",
 ];
 
-/// Returns the request with the usual spelling of its headers. Most requests already have that
-/// spelling, and are not copied.
+/// Returns the request with normalized headers. Most requests are already normalized, and are not
+/// copied. There are two rules:
 ///
-/// - A value is UTF-8. Browsers and Node.js send `grün` in Latin-1, and curl and Go send it in
-///   UTF-8.
-/// - `Authorization` is a scheme such as `Bearer`, one space, and the credentials.
+/// - A value that is not valid UTF-8 is converted from Latin-1 to UTF-8. Browsers and Node.js send
+///   `grün` in Latin-1, whereas curl and Go send it in UTF-8.
+/// - `Authorization` becomes the scheme as it is spelled in [`SCHEMES`], one space, and the
+///   credentials.
 pub(crate) fn usual(parts: &Parts) -> Cow<'_, Parts> {
     if parts.headers.iter().all(|(name, value)| other(name, value).is_none()) {
         return Cow::Borrowed(parts);

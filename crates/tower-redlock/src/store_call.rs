@@ -1,4 +1,4 @@
-//! The time limit for calls of the stores of records and of fencing tokens, and the errors for a
+//! Timeouts for calls to a store of idempotency records or fencing tokens, and the errors for a
 //! store that is too slow.
 
 use std::error::Error;
@@ -9,19 +9,19 @@ use tokio::time::timeout;
 
 use crate::BoxError;
 
-/// The longest time that a response or a recovery waits for a call of the store.
+/// How long a request or a `Recovery` task waits for one call to the store.
 pub(crate) const STORE_WAIT: Duration = Duration::from_secs(5);
 
-/// Ends a call of the store after [`STORE_WAIT`].
+/// Awaits a call to the store, with a timeout of [`STORE_WAIT`].
 pub(crate) async fn in_time<T>(
     call: impl Future<Output = Result<T, BoxError>>,
 ) -> Result<T, BoxError> {
     within(STORE_WAIT, call).await
 }
 
-/// Ends a call of the store with an error after `limit`. Otherwise a database that died without
-/// closing its connections would never answer, so a request would keep its lock, or a background
-/// task would never end.
+/// Awaits a call to the store, and fails after the timeout `limit`. A database that died without
+/// closing its connections never answers. Without a timeout, a request would then keep its lock
+/// forever, and a background task would never end.
 pub(crate) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, BoxError>>,
@@ -34,7 +34,7 @@ pub(crate) fn no_answer(limit: Duration) -> BoxError {
 }
 
 /// The error for a request that timed out in the store's admission queue, or found that queue full.
-/// The store is busy, and not down.
+/// It means that the store is overloaded, not that it is down.
 #[derive(Debug)]
 pub(crate) struct Overloaded;
 

@@ -1,4 +1,4 @@
-//! The ways to lock a handler argument.
+//! The kinds of lock that a handler argument can take.
 
 use crate::lock::Access;
 
@@ -19,7 +19,8 @@ pub trait LockAccess: sealed::HasAccess {}
 #[non_exhaustive]
 pub struct Exclusive;
 
-/// Shares the key with other readers, and excludes [writers](Write).
+/// The read side of a read-write lock: shares the key with other readers, and excludes
+/// [writers](Write).
 ///
 /// Use `Read` or `Write` wherever the key is locked, including in other processes. An ordinary lock
 /// does not block readers.
@@ -57,37 +58,42 @@ pub struct Exclusive;
 /// # Ok(()) }
 /// ```
 ///
-/// Up to [`max_readers`](redlock_core::config::ConfigBuilder::max_readers) requests can read at the same
-/// time, counted across all instances: 32 by default. Further readers wait, or get a 423.
+/// Up to [`max_readers`](redlock_core::config::ConfigBuilder::max_readers) requests (32 by default)
+/// can read at the same time, counted across all instances. Further readers get a 423, or wait if
+/// the layer has a `wait`.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Read;
 
-/// Excludes all [readers](Read), writers and ordinary locks of the key.
+/// The write side of a read-write lock: excludes all [readers](Read), writers and ordinary locks of
+/// the key.
 ///
 /// Set a [`wait`](crate::RedlockLayer::wait) on the layer. Without a wait, a writer gets a 423
-/// whenever any request is reading, so a busy key may never be written.
+/// whenever any request is reading, so it may never get the lock of a busy key.
 ///
 /// On the servers, a writer holds several locks: one for each possible reader, and one that only
-/// writers take. [`Locked::lease`](crate::Locked::lease) returns the lease of the writers' lock,
-/// because its fencing token grows from one writer to the next. The layer stops the handler if any
-/// of these locks is lost. With [`Lost::Continue`](crate::layer::Lost::Continue), the handler keeps
-/// running, and only [`Locked::ensure`](crate::Locked::ensure) shows the loss of the other locks.
+/// writers take. [`Locked::lease`](crate::Locked::lease) returns the lease of the lock that only
+/// writers take, because its fencing token grows from one writer to the next. If any of the locks
+/// is lost, the layer cancels the handler. With [`Lost::Continue`](crate::layer::Lost::Continue),
+/// the handler keeps running instead. It should then call [`Locked::ensure`](crate::Locked::ensure)
+/// before each write, because `ensure` checks all of these locks, whereas the lease shows the state
+/// of only one.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Write;
 
-/// A semaphore: up to `N` requests hold the key at the same time, counted across all instances. `N`
-/// is 1 to 1,000. A further request waits, or gets a 429.
+/// A semaphore with `N` permits: up to `N` requests hold the key at the same time, counted across
+/// all instances. Further requests get a 429, or wait if the layer has a `wait`. `N` must be
+/// between 1 and 1,000.
 ///
-/// Use the same number wherever the key is locked.
+/// Use the same `N` wherever the key is locked.
 /// [`LockRequest::permits`](redlock_core::LockRequest::permits) has the details.
 ///
-/// Each [tenant](crate::RedlockLayer::tenant) gets its own permits, also if a layer further out
-/// sets the tenant. [`RedlockLayer::permits`](crate::RedlockLayer::permits) describes how to limit
-/// all tenants together.
+/// Each [tenant](crate::RedlockLayer::tenant) gets its own `N` permits, even if it is an outer
+/// layer that sets the tenant. [`RedlockLayer::permits`](crate::RedlockLayer::permits) describes
+/// how to limit all tenants together.
 ///
 /// Permits limit how many requests run at once, not how many run per second. For a rate limit of
 /// one call per second, lock a key with a [`min_hold`](redlock_core::LockRequest::min_hold) of one
@@ -123,7 +129,7 @@ pub struct Write;
 /// # Ok(()) }
 /// ```
 ///
-/// A number outside of this range does not compile:
+/// An `N` of 0 or above 1,000 does not compile:
 ///
 /// ```compile_fail,E0080
 /// # use axum::{Router, extract::Path, routing::post};

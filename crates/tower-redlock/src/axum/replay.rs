@@ -1,4 +1,5 @@
-//! Lets the second extraction of an argument read the body that the first one has read.
+//! Buffers the request body for a `Locked` argument that is extracted twice: once to learn its
+//! keys, and again under the lock. The second extraction can then read the same body as the first.
 
 use std::mem;
 use std::pin::Pin;
@@ -14,21 +15,24 @@ use parking_lot::Mutex;
 
 use crate::BoxError;
 
-/// The most bytes that are kept for the second extraction. It is axum's default limit of a body.
+/// The maximum number of bytes that are buffered for the second extraction. This is axum's default
+/// body limit, 2 MiB.
 const MAX_REPLAYED: usize = 2 << 20;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
 /// A request that is extracted twice.
 pub(super) struct Replay {
-    // The box keeps the head out of the future of each argument.
+    // Boxed, so that the request head does not enlarge the future of every `Locked` argument.
     parts: Box<Parts>,
     body: Recording,
 }
 
 impl Replay {
-    /// Returns the request for the first extraction. It has a copy of the head, so that the second
-    /// extraction finds neither a cached value nor the gap of a consumed one.
+    /// Returns the request for the first extraction, and the `Replay` that records what is read of
+    /// its body. The request gets a copy of the head, because an extractor may cache its result in
+    /// the extensions or remove a value from them, and the second extraction must see neither
+    /// change.
     pub(super) fn begin(request: Request) -> (Request, Self) {
         let (parts, rest) = request.into_parts();
         let recorded = Recorded { rest, ..Recorded::default() };
@@ -37,7 +41,8 @@ impl Replay {
         (first, Self { parts: Box::new(parts), body })
     }
 
-    /// Returns the request for the second extraction, or `None` if the first has read too much.
+    /// Returns the request for the second extraction, or `None` if the first extraction has read
+    /// more than [`MAX_REPLAYED`] bytes.
     pub(super) fn into_request(self) -> Option<Box<Request>> {
         let recorded = self.body.0.lock().take()?;
         if recorded.is_too_large {
@@ -47,17 +52,21 @@ impl Replay {
     }
 }
 
-/// The body of the first extraction. It is `None` once the second one has taken it over.
+/// The body for the first extraction, which records each frame that it yields. The `Option` becomes
+/// `None` when the second extraction takes the recorded body.
 #[derive(Clone)]
 struct Recording(Arc<Mutex<Option<Recorded>>>);
 
-/// The body of the second extraction: what the first one has read, and then the rest.
+/// The body for the second extraction. It yields what the first extraction has read, and then the
+/// unread rest of the original body.
 #[derive(Default)]
 struct Recorded {
-    /// A copy, because a list of tiny frames would take far more memory than their bytes.
+    /// The bytes that were read so far. They are copied, because keeping many tiny frames would
+    /// take far more memory than their bytes.
     data: Vec<u8>,
     trailers: Option<HeaderMap>,
-    /// The message of an error. Without it, a body that broke off would be replayed as complete.
+    /// The message of the error with which the body failed, if any. The second extraction gets this
+    /// error too, so that it does not take a truncated body for a complete one.
     failure: Option<String>,
     rest: Body,
     is_too_large: bool,
@@ -77,8 +86,9 @@ impl Recorded {
         }
     }
 
-    /// Unwraps the `axum::Error`, because the `Body` around this type wraps the error again. axum
-    /// recognizes the error of a size limit only if that error is wrapped at most twice.
+    /// Polls the unread rest of the original body. An error is taken out of its `axum::Error`,
+    /// because the `Body` around this type wraps it again. axum recognizes the error of a size
+    /// limit only if that error is wrapped at most twice.
     fn poll_rest(&mut self, cx: &mut Context<'_>) -> Polled {
         http_body::Body::poll_frame(Pin::new(&mut self.rest), cx).map_err(axum::Error::into_inner)
     }
@@ -98,7 +108,8 @@ impl http_body::Body for Recording {
         match &frame {
             Some(Ok(frame)) => recorded.record(frame),
             Some(Err(error)) => recorded.failure = Some(error.to_string()),
-            // A stream may panic if it is polled after its end.
+            // Replace the finished body, because the second extraction will poll `rest` again, and
+            // a stream may panic if it is polled after its end.
             None => recorded.rest = Body::empty(),
         }
         Poll::Ready(frame)

@@ -1,4 +1,5 @@
-//! The response body, of which the layer may have read the beginning.
+//! The response body that `RetryLayer` returns: the frames that it has buffered, followed by the
+//! unread rest.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,7 +18,7 @@ use super::media_type::has_media_type;
 use crate::BoxError;
 use crate::idempotency::framing;
 
-/// The size in bytes of the largest body that is read before its response is returned.
+/// The size in bytes of the largest body that is buffered before its response is returned.
 const MAX_SMALL: usize = 64 * 1024;
 
 /// How long the layer buffers a response body of unknown length. The time is short, because the
@@ -27,9 +28,12 @@ const UNKNOWN_LENGTH_WAIT: Duration = Duration::from_millis(250);
 /// The content types of bodies that are streams.
 const STREAMS: [&str; 2] = ["text/event-stream", "application/x-ndjson"];
 
-/// Buffers a small response body for up to `limit`, so that the request can be retried if the
-/// connection breaks within the body. Returns `true` if a body of known, small length did not
-/// arrive in time. The caller can still read the whole body afterwards.
+/// Buffers a small response body, with the timeout `limit`, so that the request can be retried if
+/// the connection breaks in the middle of the body. The caller can still read the whole body
+/// afterwards.
+///
+/// Returns `true` if the body has stalled: its length is known and at most [`MAX_SMALL`], but it
+/// did not arrive in time.
 pub(super) async fn read_if_small<B>(
     response: &mut Response<ResponseBody<B>>,
     limit: Duration,
@@ -54,13 +58,15 @@ where
     }
 }
 
-/// Makes the headers and the body agree on a length or on chunks, so that a handler can return the
-/// response as its own.
+/// Makes the framing headers (`Content-Length`, `Transfer-Encoding`) consistent with the body,
+/// whose exact size may be known after buffering. Otherwise hyper could fail to send the response
+/// if a handler forwards it to its own client.
 pub(super) fn settle_framing<B>(response: Response<ResponseBody<B>>) -> Response<ResponseBody<B>> {
     let (mut parts, mut body) = response.into_parts();
     let has_trailers = body.read.iter().any(Frame::is_trailers);
     let has_coding = framing::settle(&mut parts.headers, body.rest.is_none() && !has_trailers);
-    // HTTP/1 sends trailers only after chunks. A length that the service has sent stays, though.
+    // HTTP/1 can send trailers only with chunked encoding. But if the service has sent a
+    // `Content-Length`, keep that header, and don't switch to chunks.
     let needs_chunks = has_trailers && !parts.headers.contains_key(CONTENT_LENGTH);
     body.is_chunked = has_coding || needs_chunks;
     Response::from_parts(parts, body)
@@ -72,7 +78,8 @@ pub struct ResponseBody<B> {
     /// The frames that the layer has read.
     read: VecDeque<Frame<Bytes>>,
     rest: Option<B>,
-    /// Whether a server has to send this body in chunks.
+    /// True if a server that forwards this body has to use chunked encoding. The body then hides
+    /// its exact size, so that the server adds no `Content-Length`.
     is_chunked: bool,
 }
 

@@ -9,11 +9,14 @@ use redlock_core::LockError;
 
 use crate::BoxError;
 
-/// The error of a request that got no final response. Earlier attempts may have got responses that
-/// called for a retry, such as a 503. Its source is the error of the last attempt.
+/// The error for a request that got no final response, for example because its last attempt timed
+/// out or lost its connection. The error's `source` is the error of the last attempt. Earlier
+/// attempts may have received responses that called for a retry, such as a 503.
 ///
-/// A 401, 403 or 404 that is not a stored response becomes this error too, if an earlier attempt
-/// with an `Idempotency-Key` may have done the work.
+/// The layer also returns this error if an attempt with an `Idempotency-Key` may have done the
+/// work, and a later attempt gets a 401, 403 or 404 that is not a stored response. For example, an
+/// access token may have expired between the attempts. Returning that 401 would wrongly suggest
+/// that nothing was done.
 ///
 /// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send
 /// it again with the same [`idempotency_key`](Self::idempotency_key).
@@ -35,22 +38,23 @@ impl RetryError {
         self.tries
     }
 
-    /// Returns the `Idempotency-Key` that all attempts had. If you send the request again with this
-    /// key, even from another process, the service does the work only once. Returns `None` if the
-    /// request had no key, such as a `GET`.
+    /// Returns the `Idempotency-Key` that was sent with all attempts. If you send the request again
+    /// with this key, even from another process, the service does the work only once. Returns
+    /// `None` if the request had no key, as is usual for a `GET`.
     #[must_use]
     pub fn idempotency_key(&self) -> Option<&HeaderValue> {
         self.key.as_ref()
     }
 
-    /// Returns whether the last attempt exceeded [`timeout`](super::RetryLayer::timeout) or
+    /// Returns `true` if the last attempt exceeded [`timeout`](super::RetryLayer::timeout) or
     /// [`try_timeout`](super::RetryLayer::try_timeout).
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         self.source.is::<TimedOut>()
     }
 
-    /// Returns the reason why the request was stopped, if its lock was lost or released.
+    /// Returns the lock's error if the request was cancelled because the [lock that it was sent
+    /// under](super::RetryLayer#under-a-lock) was lost or released.
     #[must_use]
     pub fn lock_error(&self) -> Option<&LockError> {
         self.source.downcast_ref()
@@ -84,7 +88,8 @@ impl fmt::Display for TimedOut {
 
 impl Error for TimedOut {}
 
-/// A retry got this status, which says nothing about the try before it.
+/// A retry was rejected with this status (401, 403 or 404), which does not show whether an earlier
+/// attempt did the work.
 #[derive(Debug)]
 pub(super) struct OutcomeHidden(pub(super) StatusCode);
 

@@ -1,4 +1,4 @@
-//! The layer with its settings, and its service.
+//! [`RetryLayer`] with its setters, and [`RetryService`].
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -25,19 +25,23 @@ use crate::{BoxError, BoxFuture};
 /// generates a key of 128 random bits, in quotes. If the service does not accept quotes, set the
 /// header yourself.
 ///
-/// The [guide](crate::guide::client) lists the responses that lead to a retry, and the requests
-/// that are sent only once. If the next attempt would begin after the [`timeout`](Self::timeout),
+/// The [module documentation](crate::client) lists the responses that lead to a retry, and the
+/// requests that are sent only once. The [guide](crate::guide::client) shows how to use the layer
+/// with hyper and reqwest. If the next attempt would begin after the [`timeout`](Self::timeout),
 /// the layer returns the last response or error at once.
 ///
 /// # Under a lock
 ///
 /// If you make the call while you hold a lock, insert the lock's [`Lease`](redlock_core::Lease)
 /// into the extensions of the request. The layer then sends the
-/// [`Fencing-Token`](crate::fencing::HEADER) of that lock, and stops with an error when the lock is
-/// lost or released. Renew the lock, because the attempts may take longer than its TTL. To send
-/// only the header, insert a [`FencingToken`](redlock_core::FencingToken) instead. If the lease
-/// belongs to a permit or a reader, the layer does not send its token, because the tokens of
-/// simultaneous holders have no common order.
+/// [`Fencing-Token`](crate::fencing::HEADER) of that lock. If the lock is lost or released, it
+/// cancels the request and returns an error. Keep the lock's renewal on, because the attempts may
+/// take longer than its TTL.
+///
+/// To send the header without watching the lock, insert a
+/// [`FencingToken`](redlock_core::FencingToken) instead. If the lease belongs to a permit of a
+/// semaphore or to a read lock, the layer does not send its token. Such a key has several holders
+/// at once, so a smaller token does not mean that its holder is stale.
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::post};
@@ -79,18 +83,22 @@ impl RetryLayer {
         self
     }
 
-    /// Limits the total time of all attempts and pauses. An attempt that has no response by then is
-    /// stopped. The limit does not apply to requests that the layer can't repeat, such as streamed
-    /// uploads, because these may take long. Default: 60 seconds, so that the retries continue for
-    /// longer than the default quarantine of a lock server.
+    /// Sets the timeout for all attempts of a request together, including the pauses between them.
+    /// An attempt that has no response by then is cancelled. Default: 60 seconds, so that the
+    /// retries outlast the quarantine of a lock server, which takes 30 seconds by default.
+    ///
+    /// The timeout does not apply to requests that the layer can't repeat, such as streamed
+    /// uploads, because these may take long.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
     }
 
-    /// Limits the time of each attempt. After this time, the request is sent again with the same
-    /// key. Set it if a response can get lost without a connection error. The limit does not apply
-    /// to requests that the layer can't repeat. Default: unlimited.
+    /// Sets the timeout for each attempt. When it expires, the attempt is cancelled, and the
+    /// request is sent again with the same key. Set it if a response can get lost without a
+    /// connection error. Default: no timeout.
+    ///
+    /// The timeout does not apply to requests that the layer can't repeat.
     pub fn try_timeout(mut self, timeout: Duration) -> Self {
         self.settings.try_timeout = timeout;
         self
@@ -104,15 +112,18 @@ impl RetryLayer {
     }
 
     /// Sets the random delay that is added to each pause, so that clients do not all retry at the
-    /// same moment. The delay is at most `base` before the first retry, and this limit doubles with
-    /// each retry up to `cap`. Default: 100 ms and 5 seconds.
+    /// same moment. The delay is at most `base` before the first retry, and this maximum doubles
+    /// with each retry, up to `cap`. Default: a `base` of 100 ms and a `cap` of 5 seconds. The
+    /// delay is then at most 100 ms, 200 ms, 400 ms and so on, and at most 5 seconds from the
+    /// seventh retry on.
     pub fn retry_interval(mut self, base: Duration, cap: Duration) -> Self {
         self.settings.retry_interval = (base, cap);
         self
     }
 
-    /// Sets the size in bytes of the largest body that is kept in memory to be sent again. Default:
-    /// 2 MiB, as in [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer::max_request_body).
+    /// Sets the size in bytes of the largest request body that is kept in memory for retries. A
+    /// request with a larger body is sent only once. Default: 2 MiB, as in
+    /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer::max_request_body).
     pub fn max_body(mut self, bytes: usize) -> Self {
         self.settings.max_body = bytes;
         self
@@ -130,8 +141,9 @@ impl<S> Layer<S> for RetryLayer {
 /// A client that retries requests. [`RetryLayer`] creates it.
 ///
 /// Requests have the body type of the inner client. That type must implement `From<Bytes>`, as
-/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do, and the bodies of gRPC
-/// requests do not. A request that can be retried is sent without trailers.
+/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do. The bodies of gRPC
+/// requests don't, so this service can't wrap a gRPC client. If a request can be retried, its
+/// trailers are not sent.
 ///
 /// This service is always ready. Waiting until the inner client is ready counts as part of each
 /// attempt.

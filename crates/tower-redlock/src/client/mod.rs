@@ -1,5 +1,5 @@
-//! Retries requests to a service that handles each `Idempotency-Key` once. All attempts have the
-//! same key.
+//! Client middleware that retries HTTP requests. All attempts of a request carry the same
+//! `Idempotency-Key`, so a service that honors this header does the work only once.
 //!
 //! ```
 //! use std::time::Duration;
@@ -39,8 +39,9 @@
 //!
 //! # Responses that lead to a retry
 //!
-//! The layer retries if another attempt can have a different result. The *type* of a response is a
-//! field of its *problem details*, the JSON body of an error (RFC 9457).
+//! [`RetryLayer`] retries a request if another attempt can have a different result. Below, the
+//! *type* of a response is the `type` field of its *problem details*, the JSON body of an error
+//! response (RFC 9457).
 //!
 //! | the last attempt ended with | retry |
 //! |---|---|
@@ -49,20 +50,23 @@
 //! | a small response with a truncated body, whatever its status | yes |
 //! | 408, 423, 429, 502, 503, 504, or Cloudflare's 520 to 524 | yes, unless a row below applies |
 //! | 409, unless its type is `outcome-unknown` | if the request has an `Idempotency-Key`, or the response has a `Retry-After` |
-//! | a 500 of type `lock-lost` or `closing`, which means that the service stopped the handler | if the request has an `Idempotency-Key`, unless a row below applies |
-//! | a complete stored response, which has `Idempotent-Replayed` or `Idempotency-Expires-In`, whatever its status | no, because a retry would get the same response |
-//! | a complete problem whose type ends in `outcome-unknown`, whatever its status | no, because the service itself does not know whether the work was done |
-//! | a problem with `"retry_repeats_work": true`, which means that a lock was refused or lost after work that no `IdempotencyLayer` records | only for a safe method, such as `GET` |
-//! | a 423 without `Retry-After`, for a request without a key | only for a safe method |
+//! | a 500 of type `lock-lost` or `closing`, which means that the service cancelled the handler | if the request has an `Idempotency-Key`, unless a row below applies |
+//! | a stored response (one with `Idempotent-Replayed` or `Idempotency-Expires-In`) whose body is complete, whatever its status | no, because a retry would get the same response |
+//! | a response of type `outcome-unknown` whose body is complete, whatever its status | no, because the service itself does not know whether the work was done |
+//! | problem details with `"retry_repeats_work": true`, which means that a lock was not granted or was lost after work that no `IdempotencyLayer` records | only for a safe method, such as `GET` |
+//! | a 423 without `Retry-After`, for a request without an `Idempotency-Key` | only for a safe method |
 //! | any other response, such as a 422 | no |
 //!
-//! A service that replaces the problem details, with `on_rejection` or its own error type, sends neither
-//! a type nor `retry_repeats_work`. The layer then goes by the status and the headers alone, and can
-//! repeat work that came before a refused lock.
+//! A service that replaces the problem details, with `on_rejection` or its own error type, sends
+//! neither a type nor `retry_repeats_work`. The layer then decides by the status and the headers
+//! alone. So it may retry a request whose handler did some work and then failed to get a lock, and
+//! the retry repeats that work.
 //!
-//! Before each retry, the layer waits for the time in `retry_after_ms` or `Retry-After`, plus a random
-//! delay. If that wait does not fit into the `timeout`, it returns the response at once. Cloudflare
-//! asks for up to 120 seconds, so a service behind it needs a `timeout` of some minutes.
+//! Before each retry, the layer waits for the time that the response asks for, in the
+//! `retry_after_ms` of its problem details or else in `Retry-After`, plus a random delay. If the
+//! wait would end after the layer's [`timeout`](RetryLayer::timeout), the layer returns the
+//! response at once. Cloudflare asks clients to wait for up to 120 seconds, so set a `timeout` of
+//! several minutes for a service behind Cloudflare.
 //!
 //! # Requests that are sent only once
 //!
@@ -75,10 +79,11 @@
 //!
 //! # Lost responses
 //!
-//! A connection can end within the response body. So the layer reads a body of up to 64 KiB before it
-//! returns the response. A body of unknown length may be a stream, so it reads that for at most 250 ms,
-//! and nothing of a `text/event-stream` or `application/x-ndjson`. If a body fails later, your code
-//! gets the error.
+//! A connection can break in the middle of the response body. To be able to retry in that case, the
+//! layer buffers a body of up to 64 KiB before it returns the response. A body of unknown length
+//! may be a stream, so the layer buffers it for at most 250 ms. It does not buffer such a body at
+//! all if its content type is `text/event-stream` or `application/x-ndjson`. If a body fails after
+//! the layer has returned the response, there is no retry, and your code gets the error.
 
 mod answer;
 mod body;
@@ -99,15 +104,15 @@ pub use self::layer::{RetryLayer, RetryService};
 pub struct Tries(u32);
 
 impl Tries {
-    /// Returns the number, at least 1.
+    /// Returns the number of attempts, which is at least 1.
     #[must_use]
     pub fn get(self) -> u32 {
         self.0
     }
 }
 
-/// The `Idempotency-Key` that all attempts of a request had. [`RetryLayer`] adds it to the
-/// extensions of the response.
+/// The `Idempotency-Key` that was sent with all attempts of a request. [`RetryLayer`] adds it to
+/// the extensions of the response.
 ///
 /// If the last attempt ends with a temporary error, such as a 503, you do not know whether the work
 /// was done. Send the request again with this key, even from another process. The service then does

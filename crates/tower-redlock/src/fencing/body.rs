@@ -1,4 +1,4 @@
-//! Checks the token again at the end of a request body.
+//! Checks the fencing token again at the end of a request body.
 //!
 //! A server calls its service as soon as the head of a request has arrived. The body may follow
 //! much later, when the next holder of the lock has already written.
@@ -16,7 +16,8 @@ use crate::lock::{RequestBody, error_for_reader};
 use crate::rejection::Rejection;
 use crate::{BoxError, BoxFuture};
 
-/// Receives the rejection if the check at the end of a body fails.
+/// Holds the rejection if the check at the end of the body has failed, so that the layer can
+/// replace the handler's response with it.
 pub(super) struct Refusal(Option<Arc<Mutex<Option<Rejection>>>>);
 
 impl Refusal {
@@ -25,7 +26,8 @@ impl Refusal {
     }
 }
 
-/// Makes a body fail instead of ending if the check fails then.
+/// Wraps a body, so that `check` runs again when the body ends. If the check fails, the body yields
+/// an error instead of ending. An empty body, or one without a `check`, is returned unchanged.
 pub(super) fn check_at_end(
     body: RequestBody,
     check: Option<Check>,
@@ -50,8 +52,8 @@ struct CheckedAtEnd {
     /// `None` once the body has ended.
     rest: Option<RequestBody>,
     is_grpc: bool,
-    /// The last frame, which waits for the check. A reader that knows the length of the body may
-    /// never ask for more.
+    /// The last frame, which is held back until the check has passed. Checking after that frame
+    /// would be too late, because a reader that knows the length of the body may never poll again.
     last: Option<Frame<Bytes>>,
     /// `None` once the check has run.
     check: Option<BoxFuture<Result<(), Rejection>>>,
@@ -69,7 +71,9 @@ impl http_body::Body for CheckedAtEnd {
         let is_grpc = self.is_grpc;
         if let Some(rest) = &mut self.rest {
             let polled = Pin::new(&mut *rest).poll_frame(cx);
-            // A cancelled stream has no check at its end, so it must not look complete.
+            // If a gRPC client cancels its stream, tonic would report that error to the handler as
+            // a normal end of the stream. But the check does not run after an error, so the body
+            // must not look complete. `error_for_reader` prevents this.
             let polled = polled.map_err(|error| error_for_reader(error, is_grpc));
             match ready!(polled).transpose()? {
                 Some(frame) if frame.is_data() && !rest.is_end_stream() => {

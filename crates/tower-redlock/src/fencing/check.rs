@@ -7,7 +7,8 @@ use redlock_core::{FencingToken, Key};
 use crate::BoxFuture;
 use crate::rejection::Rejection;
 
-/// Passes a token to the store, and rejects a stale one.
+/// Calls `FenceStore::observe` for a resource and a token. Returns a rejection if the token is
+/// stale or the store fails.
 pub(super) type Observe =
     Arc<dyn Fn(Key, FencingToken) -> BoxFuture<Result<(), Rejection>> + Send + Sync>;
 

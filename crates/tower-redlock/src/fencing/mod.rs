@@ -70,14 +70,15 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The layer checks a request when it arrives, and when its body ends. It can't stop a handler that
-//! writes the body piece by piece, or that passed both checks and was then paused.
-//! To cover these cases, let the database check the token in the transaction that writes; see
+//! The layer checks a request when it arrives, and again when its body ends. That leaves two gaps:
+//! a handler may store parts of the body before the second check, and a handler may be paused after
+//! it has passed both checks. In both cases, it can overwrite the work of a newer holder. To close
+//! these gaps, let the database check the token in the transaction that writes; see
 //! [`redlock_core::fencing`]. Such a handler needs no layer. It reads the [`token`] from the
-//! headers, and responds with [`Rejection::stale_token`] if the database refuses the write.
+//! headers, and responds with [`Rejection::stale_token`] if the database rejects the write.
 //!
-//! Authenticate the calling services, because a client that sends a very large token locks out all
-//! other clients.
+//! Authenticate the calling services. Otherwise anyone can send a very large token, which makes the
+//! tokens of all real holders look stale.
 
 mod body;
 mod check;
@@ -95,8 +96,9 @@ use crate::rejection::Rejection;
 /// `Fencing-Token: 1764000000000000`.
 pub const HEADER: HeaderName = HeaderName::from_static("fencing-token");
 
-/// All real tokens are below 2^53, so that they are exact in JSON. A larger token is rejected,
-/// because once stored it would make all real tokens stale.
+/// Tokens must be below this limit. All real tokens are below 2^53, so that a JSON number can hold
+/// them exactly. A larger token is rejected, because once stored it would make all real tokens
+/// stale.
 const LIMIT: u64 = 1 << 53;
 
 /// Reads the fencing token of a request.

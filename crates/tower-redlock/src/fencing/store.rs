@@ -42,19 +42,20 @@ use redlock_core::{FencingToken, Key};
     note = "implement `FenceStore`, or use `MemoryFences`"
 )]
 pub trait FenceStore: Send + Sync + 'static {
-    /// Stores the token unless a larger one is stored for the resource. Returns `false` if a larger
-    /// token is stored, which means that this token is stale.
+    /// Stores `token` for `resource` and returns `true`, unless a larger token is already stored.
+    /// In that case `token` is stale, so this method stores nothing and returns `false`. An equal
+    /// token is not stale.
     ///
     /// The comparison and the write must be atomic, because requests are concurrent.
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer then responds with 503.
+    /// Return an error if the store fails. The layer then responds with 503.
     ///
     /// # Cancel safety
     ///
-    /// The future is dropped when the client disconnects, and after five seconds. The token may or
-    /// may not be stored then.
+    /// The layer drops the future if the client disconnects, or after a timeout of five seconds. In
+    /// that case, the token may or may not have been stored.
     fn observe(
         &self,
         resource: &Key,

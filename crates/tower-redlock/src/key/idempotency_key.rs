@@ -1,4 +1,5 @@
-//! The `Idempotency-Key` header, which key functions, the `IdempotencyLayer` and the client share.
+//! Parses the `Idempotency-Key` header. The key functions, the `IdempotencyLayer` and the client
+//! all use this module.
 
 use std::fmt;
 
@@ -7,11 +8,11 @@ use http::request::Parts;
 
 use super::resource::KeyRejection;
 
-/// The request header with the key, such as
+/// The name of the request header that carries the idempotency key, as in
 /// `Idempotency-Key: "8e03978e-40d5-43dd-bc93-6894a57f9324"`.
 pub const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The maximum length of a key.
+/// The maximum length of an idempotency key in bytes, without its quotes.
 pub(crate) const MAX_LEN: usize = 255;
 
 /// Formats the name of a header for error messages.
@@ -23,7 +24,7 @@ pub(crate) fn display_name(name: &HeaderName) -> impl fmt::Display {
 /// Returns the `Idempotency-Key` of a request without its quotes, or `None` if the header is
 /// missing.
 ///
-/// Use this function in a service that stores its own records. With an
+/// Use this function in a service that implements idempotency itself. With an
 /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer), you do not need it.
 ///
 /// ```
@@ -37,9 +38,12 @@ pub(crate) fn display_name(name: &HeaderName) -> impl fmt::Display {
 ///
 /// # Errors
 ///
-/// [`KeyRejection`] with status 400 if there are several keys, or if the key is neither a string
-/// (RFC 9651, section 3.3.3) nor 1 to 255 visible ASCII characters other than `,`, `"` and `\`.
-/// Parameters after a quoted string, such as `;a=1`, are ignored.
+/// Returns a [`KeyRejection`] with status 400 if the header is sent more than once, or if the key
+/// is invalid. A valid key has 1 to 255 characters, and one of two forms:
+///
+/// - A quoted string (RFC 9651, section 3.3.3). Parameters after the string, such as `;a=1`, are
+///   ignored.
+/// - Without quotes, visible ASCII characters other than `,`, `"` and `\`.
 pub fn key(parts: &Parts) -> Result<Option<String>, KeyRejection> {
     in_header(parts, &HEADER)
 }
@@ -68,23 +72,24 @@ pub(crate) fn in_header(parts: &Parts, name: &HeaderName) -> Result<Option<Strin
     }
 }
 
-/// Parses a quoted string with its parameters, or an unquoted key, which most clients send.
+/// Returns the key in a header value, or `None` if the value is invalid. The value is either a
+/// quoted string with optional parameters, or an unquoted key, which is what most clients send.
 fn unquoted(value: &str) -> Option<String> {
     let Some(rest) = value.strip_prefix('"') else {
         let bare = value.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\,".contains(&byte));
         return bare.then(|| value.to_owned());
     };
     let (key, mut parameters) = string(rest)?;
-    // An unknown parameter is no error, so that later versions of a header can add some (RFC 9651,
-    // section 2).
+    // Skip the parameters. Unknown parameters are allowed, so that later versions of a header's
+    // specification can add new ones (RFC 9651, section 2).
     while !parameters.is_empty() {
         parameters = after_parameter(parameters)?;
     }
     Some(key)
 }
 
-/// Parses a string after its opening quote, and returns the rest of the value (RFC 9651, section
-/// 4.2.5).
+/// Parses a quoted string (RFC 9651, section 4.2.5). `rest` begins after the opening quote. Returns
+/// the unescaped string, and the text after the closing quote.
 fn string(rest: &str) -> Option<(String, &str)> {
     let mut string = String::with_capacity(rest.len());
     let mut chars = rest.chars();
@@ -98,7 +103,8 @@ fn string(rest: &str) -> Option<(String, &str)> {
     }
 }
 
-/// Skips a parameter such as `; a=1` (RFC 9651, section 4.2.3.2).
+/// Skips one parameter, such as `; a=1` (RFC 9651, section 4.2.3.2), and returns the text after it.
+/// Returns `None` if the parameter is invalid.
 fn after_parameter(parameters: &str) -> Option<&str> {
     let name = parameters.strip_prefix(';')?.trim_start_matches(' ');
     if !name.starts_with(|first: char| first.is_ascii_lowercase() || first == '*') {

@@ -7,8 +7,9 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use super::Rejection;
 use crate::grpc::{MESSAGE, STATUS};
 
-/// The name of the problem, because several problems and the handler's own errors share one code.
-/// Clients match on this header, so it must not change.
+/// The header with the name of the problem type, such as `locked`. The gRPC status code alone is
+/// ambiguous, because several problem types and the handler's own errors share one code. Clients
+/// match on this header, so it must not change.
 const PROBLEM: HeaderName = HeaderName::from_static("problem-type");
 
 /// The time until a retry in milliseconds, as a signed 32-bit number (gRFC A6).
@@ -16,8 +17,8 @@ const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
 const NOT_IN_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Builds a response of headers only, with the content type of the request. Its HTTP status is
-/// always 200.
+/// Builds a gRPC response that has only headers, with the content type of the request. Its HTTP
+/// status is always 200, because gRPC reports errors in `grpc-status`.
 pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Response<String> {
     let mut response = Response::new(String::new());
     let headers = response.headers_mut();
@@ -60,9 +61,10 @@ enum Code {
     Unauthenticated = 16,
 }
 
-/// Returns the code by the rules of the [gRPC documentation]: after `UNAVAILABLE`, a client may
-/// retry the call. After `ABORTED`, the client has to restart the larger operation that the call
-/// belongs to, because part of the work may be done.
+/// Returns the gRPC status code for a rejection, by the rules of the [gRPC documentation]. After
+/// `UNAVAILABLE`, a client may simply retry the call, so a 503 gets that code only if no work was
+/// done. Otherwise it gets `ABORTED`, which tells the client to restart the larger operation that
+/// the call belongs to.
 ///
 /// [gRPC documentation]: https://grpc.io/docs/guides/status-codes/
 fn code(rejection: &Rejection) -> Code {

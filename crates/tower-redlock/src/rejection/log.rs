@@ -33,19 +33,20 @@ macro_rules! log {
 }
 
 impl Rejection {
-    /// Logs a rejection that is not about a lock.
+    /// Like [`logged_about`](Self::logged_about), for a rejection without a layer name or lock keys
+    /// to log.
     pub(crate) fn logged(self, incidents: &Incidents) -> Self {
         self.logged_about(About::default(), incidents)
     }
 
-    /// Logs the rejection.
+    /// Logs the rejection, at a level that depends on its reason:
     ///
     /// | rejection | level |
     /// |---|---|
     /// | a 500 for a mistake in the service | ERROR |
-    /// | the first rejection of an outage or overload, a lost lock, a stopped handler, any other 5xx | WARN |
-    /// | further rejections of an outage or overload, a shutdown, a 4xx, a 503 that replaces a 4xx | DEBUG |
-    /// | a 500 for a mistake or a 5xx of a key function, if its kind and status were logged in the last minute | DEBUG |
+    /// | the first rejection of an outage or overload, a lost lock, a cancelled handler, any other 5xx | WARN |
+    /// | further rejections of an outage or overload, a shutdown, a 4xx, a 503 that is sent in place of a 4xx such as 423 | DEBUG |
+    /// | a 500 for a mistake, or a 5xx from a key function, if the same kind and status were already logged in the last minute | DEBUG |
     pub(crate) fn logged_about(self, about: About<'_>, incidents: &Incidents) -> Self {
         let is_outage = self.kind().is_outage();
         let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
@@ -90,8 +91,8 @@ impl Rejection {
         self
     }
 
-    /// Whether this is a 5xx that a client may be able to cause at will, such as by leaving out the
-    /// credentials that a key function expects.
+    /// Returns `true` for a 5xx that a client may be able to cause at will, for example by leaving
+    /// out the credentials that a key function expects. The log of such failures is rate-limited.
     fn is_repeatable_failure(&self) -> bool {
         match self.kind() {
             RejectionKind::BadKey | RejectionKind::BadIdempotencyKey => {
@@ -101,8 +102,9 @@ impl Rejection {
         }
     }
 
-    /// Logs a request that runs although it has no lock. `effect` says what the outage means for
-    /// requests.
+    /// Logs that a request runs without a lock on the servers during an outage, as `OnUnavailable`
+    /// allows. `effect` is the part of the warning that says how requests are handled until the
+    /// outage ends.
     pub(crate) fn log_fallback(self, effect: &str, about: About<'_>, incidents: &Incidents) {
         if incidents.outage_affects(self.kind(), about.name) {
             log!(warn, self, about, "an outage begins; {effect} until it ends");

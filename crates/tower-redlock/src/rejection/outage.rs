@@ -1,5 +1,7 @@
-//! Tracks outages of the lock service and of stores, and the overload of stores, as seen by the
-//! requests of one layer. Also remembers when the layer has logged its other failures.
+//! Tracks the outages and overloads that the requests of one layer run into, so that the layer logs
+//! only their beginning and end, and not each affected request. An *outage* means that the lock
+//! servers or a store are unavailable. An *overload* means that too many requests wait for a store.
+//! This module also rate-limits the log of the layer's other failures.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,14 +15,14 @@ use tokio::time::Instant;
 use super::kind::RejectionKind;
 use crate::last_warning::LastWarning;
 
-/// A successful request ends an outage only if no request has been refused for this long. A shorter
-/// gap does not end the outage, because a server may flap, or only one of several groups may be
-/// down.
+/// A successful request ends an outage or overload only if no request has been affected for this
+/// long. One success alone is not enough, because a server may flap, or only one of several server
+/// groups may be down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// A request that is affected this long after the previous one begins a new outage or overload. A
-/// quiet service may have had no successful request in between, which would have ended the earlier
-/// one.
+/// If no request has been affected for this long, the next affected request begins a new outage or
+/// overload, and is logged as a warning. This matters for a service with little traffic, where no
+/// successful request may have come along to end the earlier outage.
 const NEW_PERIOD_AFTER: Duration = Duration::from_secs(60);
 
 /// The outages, overloads and other failures that the requests of a layer have met. Clones share
@@ -34,15 +36,16 @@ pub(crate) struct Incidents(Arc<Periods>);
 struct Periods {
     outage: Period,
     overload: Period,
-    /// When each other failure was last logged. The key has no text, so that clients can't make the
-    /// map grow without bounds.
+    /// When a failure other than an outage or overload was last logged, for each kind and status.
+    /// The key does not include the message, because clients could then make the map grow without
+    /// bounds.
     failures: Mutex<HashMap<(RejectionKind, StatusCode), LastWarning>>,
 }
 
 #[derive(Default)]
 struct Period {
-    /// Whether the outage or overload is in progress. While it is not, this flag lets successful
-    /// requests skip the mutex `affected`.
+    /// True while the outage or overload lasts. Successful requests check this flag first, so that
+    /// they normally don't have to lock the mutex `affected`.
     is_on: AtomicBool,
     affected: Mutex<Option<Affected>>,
 }
@@ -57,30 +60,32 @@ struct Affected {
 }
 
 impl Incidents {
-    /// Returns whether there is an outage.
+    /// Returns `true` if an outage has begun, and no successful request has ended it yet.
     pub(crate) fn has_outage(&self) -> bool {
         self.0.outage.is_on.load(Ordering::Relaxed)
     }
 
-    /// Counts a request that an outage affects. Returns whether the outage begins with it.
+    /// Counts a request that is affected by an outage. Returns `true` if it is the first one, so
+    /// that the caller should log the beginning of the outage. `name` is the name of the layer.
     pub(crate) fn outage_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.outage.affects(kind, name)
     }
 
-    /// Counts a request that is refused because of overload. Returns whether the overload begins
-    /// with it.
+    /// Like [`outage_affects`](Self::outage_affects), for a request that is rejected because a
+    /// store is overloaded.
     pub(crate) fn overload_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.overload.affects(kind, name)
     }
 
-    /// Returns whether to log a failure that is no outage above the level DEBUG.
+    /// Rate-limits the log of failures other than outages. Returns `true` at most once a minute for
+    /// each kind and status. If it returns `false`, the caller logs at the level DEBUG.
     pub(super) fn is_failure_due(&self, kind: RejectionKind, status: StatusCode) -> bool {
         let mut failures = self.0.failures.lock();
         failures.entry((kind, status)).or_default().is_due()
     }
 
-    /// Reports a success, which may end an outage or overload. The end is one event in the log,
-    /// with the number of affected requests.
+    /// Notes a successful request. If an outage or overload has affected no request for
+    /// [`QUIET_PERIOD`], this ends it, and logs one event with the number of affected requests.
     pub(crate) fn succeeded(&self) {
         for (period, what) in [(&self.0.outage, "outage"), (&self.0.overload, "overload")] {
             if let Some(ended) = period.end_if_quiet() {
@@ -94,7 +99,8 @@ impl Period {
     fn affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         let now = Instant::now();
         let mut affected = self.affected.lock();
-        // No end is logged for the earlier period, because no request has shown that it has ended.
+        // Forget an earlier outage or overload that has affected no request for a long time. Its
+        // end is not logged, because no successful request has shown that it ended.
         affected.take_if(|earlier| now - earlier.last >= NEW_PERIOD_AFTER);
         let begins = affected.is_none();
         let period =

@@ -28,9 +28,10 @@ pub(crate) struct Responder {
     settings: Arc<ResponderSettings>,
     /// The content type of a gRPC request.
     grpc: Option<Arc<HeaderValue>>,
+    /// The tracker of the handler's work, if an `IdempotencyLayer` is known to record the request.
     work: Option<Work>,
-    /// Set if it is certain that no `IdempotencyLayer` records the request. `work` being `None`
-    /// does not prove that, because it is also `None` in a rejection that a handler has created
+    /// True if it is certain that no `IdempotencyLayer` records the request. A `work` of `None`
+    /// does not prove that, because `work` is also `None` in a rejection that a handler has created
     /// itself.
     is_unrecorded: bool,
 }
@@ -111,7 +112,7 @@ impl Responder {
         self.settings.problems.as_deref().unwrap_or(DOCUMENTED)
     }
 
-    /// Returns whether the application has set its own base URI for problem types.
+    /// Returns `true` if the application has set its own base URI for problem types.
     pub(super) fn has_own_problems(&self) -> bool {
         self.settings.problems.is_some()
     }

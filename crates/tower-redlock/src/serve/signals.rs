@@ -17,23 +17,26 @@ use crate::BoxFuture;
 /// and a shutdown.
 ///
 /// After this call, these signals no longer end the process. [`serve`](crate::serve()) listens for
-/// them itself, so you need this function only for other servers, and to end an endless response.
+/// them itself, so you need this function only to stop another server, such as tonic's, or to end
+/// an endless response stream.
 ///
-/// Such a server does not wait for a handler whose client has left, so the end of `main` would stop
-/// that handler halfway. After the server has stopped, wait for the
-/// [detached handlers](crate::layer::Detached) of each layer, and then shut the `Redlock` down.
-/// If the process runs scheduled jobs, await [`finish_jobs`](redlock_core::Redlock::finish_jobs)
-/// with a timeout before that shutdown, which would stop them halfway.
+/// Other servers don't wait for a handler whose client has disconnected, so the end of `main` would
+/// cancel that handler halfway. After the server has stopped, shut down in this order:
+///
+/// 1. Wait for the [detached handlers](crate::layer::Detached) of each layer.
+/// 2. If the process runs scheduled jobs, await [`finish_jobs`](redlock_core::Redlock::finish_jobs)
+///    with a timeout. Otherwise the next step would interrupt them halfway.
+/// 3. Shut down the `Redlock`.
 ///
 /// The guide [gRPC](crate::guide::grpc#one-service-for-all-methods) shows these steps with tonic.
 ///
 /// # Errors
 ///
-/// An error of the operating system if the signals can't be received.
+/// Returns the error of the operating system if the signal handlers can't be installed.
 ///
 /// # Panics
 ///
-/// Outside of a tokio runtime with I/O.
+/// Panics if it is called outside of a tokio runtime that has I/O enabled.
 pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     let mut signals = Signals::new()?;
     Ok(async move { signals.next().await })
@@ -54,7 +57,8 @@ impl Stop {
         Ok(Self { own, process })
     }
 
-    /// Waits for the next stop signal.
+    /// Waits for the next stop signal. The application's future completes only once, so after it
+    /// has completed, this method waits forever.
     pub(super) async fn next(&mut self) {
         match (&mut self.own, &mut self.process) {
             (Some(own), _) => own.await,

@@ -1,13 +1,15 @@
-//! Counts the uploads and downloads that a shutdown waits for.
+//! Counts the *transfers* that a shutdown waits for. A transfer is the upload of a request together
+//! with the download of its response.
 //!
-//! The end of a response body does not show that the client has the response. For example, hyper
-//! takes a file of 100 MB from memory in one frame, drops the body, and then sends for a minute. So
-//! each protocol has its own sign that a transfer has ended:
+//! The end of a response body does not mean that the client has received the response. For example,
+//! hyper takes a file of 100 MB from memory in one frame, drops the body, and then sends the data
+//! for a minute. So the end of a transfer is detected differently for each protocol:
 //!
 //! - **HTTP/1** sends one response at a time, and a server that is stopping closes the connection
-//!   after it. So the transfer ends with the connection.
-//! - **HTTP/2** can have a download beside an event stream or a WebSocket, which keep the connection
-//!   open for good. So the transfer ends when hyper has dropped its bodies and the data of all frames.
+//!   after the current response. So the transfer ends with the connection.
+//! - **HTTP/2** can carry a download on the same connection as an event stream or a WebSocket,
+//!   which keep the connection open forever. So the transfer ends when the request body, the
+//!   response body and the data of all response frames have been dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,18 +51,20 @@ impl Transfers {
     }
 }
 
-/// The transfers of one connection. Its service owns this value, and is dropped when the connection
-/// closes or is upgraded.
+/// Tracks the transfers of one connection. The connection's service owns this value, and hyper
+/// drops that service when the connection closes or is upgraded.
 #[derive(Clone)]
 pub(super) struct Connection {
     transfers: Transfers,
-    /// The transfer of the latest request with HTTP/1.
+    /// For HTTP/1, the transfer of the latest request. It ends when the next request replaces it,
+    /// or when the connection closes.
     latest: Arc<Mutex<Option<Transfer>>>,
 }
 
 impl Connection {
-    /// Counts the transfer of a new request. Returns the transfer if the bodies of the request and
-    /// its response have to carry it.
+    /// Counts the transfer of a new request, unless the request comes from an `EventSource`. For
+    /// HTTP/2, returns the transfer, which the caller has to attach to the request body and the
+    /// response body. For HTTP/1, keeps the transfer in `latest`, and returns `None`.
     pub(super) fn begin(&self, request: &Request) -> Option<Transfer> {
         let is_counted = !is_from_event_source(request);
         let transfer = is_counted.then(|| Transfer { _counted: self.transfers.0.token() });
@@ -72,9 +76,11 @@ impl Connection {
     }
 }
 
-/// Whether a request looks like that of a browser's `EventSource`, whose stream has no end, and which
-/// reconnects by itself. The response would not show that: a chat's answer to a `POST` has the same
-/// content type, but it ends, and its client can't resume it.
+/// Returns `true` if a request seems to come from a browser's `EventSource`. A shutdown need not
+/// wait for such a stream, because it never ends, and the browser reconnects by itself.
+///
+/// The response's content type can't be used to detect this. For example, a chat's streamed answer
+/// to a `POST` is a `text/event-stream` too, but it does end, and its client can't resume it.
 fn is_from_event_source(request: &Request) -> bool {
     request.method() == Method::GET
         && request.headers().get(ACCEPT).is_some_and(|accept| accept == "text/event-stream")
@@ -93,7 +99,8 @@ impl Transfer {
     }
 }
 
-/// A response body that passes its transfer on to the data of each frame.
+/// A response body that attaches a clone of its [`Transfer`] to the data of each frame, so that the
+/// transfer lasts until all data was written.
 struct Download {
     body: Body,
     transfer: Transfer,

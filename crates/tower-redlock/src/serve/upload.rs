@@ -1,4 +1,4 @@
-//! Ends an upload whose client is silent during a shutdown.
+//! During a shutdown, times out a request body whose client has stopped sending.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,8 +13,9 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::transfers::Transfer;
 use crate::read_body::ServiceStops;
 
-/// The silence that is allowed however short `max_request_wait` is. Even a body that the client has
-/// sent completely is pending while the server reads it from the socket.
+/// The minimum time that an upload may pause during a shutdown, even if `max_request_wait` is
+/// shorter. Without it, a complete upload could time out, because its body is briefly `Pending`
+/// while the server reads it from the socket.
 const MIN_SILENCE: Duration = Duration::from_secs(1);
 
 pin_project! {
@@ -26,9 +27,11 @@ pin_project! {
         #[pin]
         stopped: WaitForCancellationFutureOwned,
         max_silence: Duration,
-        // Runs while the body is pending during a shutdown. Each frame resets it.
+        // The timer for `max_silence`. It runs while the body is pending during a shutdown, and
+        // each frame resets it.
         silence: Option<Pin<Box<Sleep>>>,
-        // An upload can go on after its response, in a task of the application.
+        // Makes a shutdown wait for this upload, which a task of the application may keep reading
+        // after the response was sent.
         _transfer: Option<Transfer>,
     }
 }
