@@ -1,6 +1,8 @@
-//! What the other crates of this workspace need beyond the documented API. Any release may change it.
+//! The items that the other crates of this workspace need beyond the documented API. They may
+//! change in any release.
 //!
-//! Each method of a trait calls the private method of the same name, which has the documentation.
+//! Each method of these extension traits calls the private method of the same name. See that method
+//! for the documentation.
 
 use std::time::{Duration, Instant};
 

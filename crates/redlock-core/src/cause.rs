@@ -1,54 +1,56 @@
-//! Why a server has refused a command, or why its connection has failed.
+//! Why a server has rejected a command, or why its connection has failed.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// The kind of reason in [`ServerAnswer::Refused`](crate::status::ServerAnswer::Refused) or
-/// [`ServerAnswer::Failed`](crate::status::ServerAnswer::Failed). Match on the kind instead of searching
-/// the message, whose words may change.
+/// The kind of failure behind a [`ServerAnswer::Refused`](crate::status::ServerAnswer::Refused) or
+/// a [`ServerAnswer::Failed`](crate::status::ServerAnswer::Failed). Match on the kind instead of
+/// searching the message, whose wording may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CauseKind {
-    /// The resolver of this machine has not answered for a host name.
+    /// The DNS resolver of this machine has not answered the lookup of a host name.
     SlowResolver,
-    /// The host name has no address.
+    /// The host name does not resolve to an address.
     UnknownHost,
     /// The network has no route to the address.
     Unreachable,
     /// Nothing listens at the address.
     ConnectionRefused,
-    /// The server has not accepted a connection, or has not answered, in time.
+    /// The server did not accept a connection in time, or did not answer in time.
     TimedOut,
-    /// The server has accepted a connection, and has not begun TLS in time.
+    /// The server accepted a connection, but the TLS handshake timed out. The port may not expect
+    /// TLS.
     TlsTimedOut,
-    /// The connection has ended.
+    /// The connection was closed, or broke.
     Closed,
     /// A program other than Redis answers.
     NotRedis,
-    /// One side does not accept the certificate of the other side.
+    /// This process rejects the server's TLS certificate, or the server rejects the client
+    /// certificate.
     Certificate,
 
-    /// The server needs a login, and the URL has none.
+    /// The server requires authentication, and the URL has no credentials.
     MissingLogin,
     /// The server rejects the user or the password.
     WrongLogin,
-    /// The server rejects a login that comes from a file or a credentials provider. That source may
-    /// supply a newer login soon.
+    /// The server rejects credentials that come from a file or a credentials provider. The file or
+    /// provider may supply newer credentials soon, so a retry may succeed.
     OutdatedLogin,
-    /// The Sentinels need their own login, and it is missing or they reject it.
+    /// The Sentinels require their own credentials, which are missing or wrong.
     SentinelLogin,
     /// The server has no password, and therefore accepts only connections from its own machine.
     ProtectedMode,
-    /// The user lacks the permission for a command or a key.
+    /// The Redis user lacks the permission (ACL) for a command or a key.
     Permission,
-    /// The user lacks the `cluster|nodes` permission.
+    /// The Redis user lacks the `cluster|nodes` permission.
     ClusterPermission,
     /// The database of the URL can't be selected.
     Database,
     /// The URL is for another kind of server, such as `redis://` for a cluster.
     WrongUrl,
     /// The server can't be used for locks because of its version or one of its settings. The
-    /// message names the fix.
+    /// message says how to fix that.
     Unsuitable,
 
     /// The server is still loading its data.
@@ -57,39 +59,41 @@ pub enum CauseKind {
     Busy,
     /// The server is at its memory limit.
     OutOfMemory,
-    /// The server can't write its files.
+    /// The server can't write its data to disk.
     DiskError,
     /// The server has fewer replicas than its `min-replicas-to-write`.
     TooFewReplicas,
-    /// Another program keeps data of another type under the key.
+    /// Another program stores a value that is not a string, such as a list, under the key.
     WrongType,
 
     /// The server is not the primary, or may not be the primary any more.
     NotPrimary,
-    /// No majority of the Sentinels names a primary.
+    /// No majority of the Sentinels agrees on which server is the primary.
     NoSentinelMajority,
-    /// The Sentinels know no primary of the name in the URL.
+    /// The Sentinels do not know the primary's name that is given in the URL.
     UnknownPrimary,
-    /// No majority of the primaries of a cluster names an owner of the slot.
+    /// No majority of the primaries of a Redis Cluster agrees on which cluster node owns the hash
+    /// slot of the locks.
     NoClusterMajority,
-    /// No node of the cluster serves the slot.
+    /// No cluster node serves the hash slot of the locks.
     UnassignedSlot,
-    /// The slot is moving to another node of the cluster.
+    /// The hash slot of the locks is migrating to another cluster node.
     Migrating,
 
-    /// Processes with other settings use the server.
+    /// The server rejects this process, because processes with different settings use the server.
     OtherSettings,
     /// The server has a larger [`epoch`](crate::config::ConfigBuilder::epoch) than this process.
     OldEpoch,
     /// A resharding is still moving keys to other groups, and this process lacks the
     /// [`previous`](crate::config::ConfigBuilder::previous) setting.
     Resharding,
-    /// The key prefix was written in quotes, and other processes keep these quotes as a part of the
-    /// prefix. They therefore lock different keys from this process. To share their locks, keep the
-    /// quotes, as in `'"shop:"'`. The message also says how to drop them for good.
+    /// The key prefix was written in quotes, as in `"shop:"`. This process has stripped the quotes,
+    /// but other processes on the server keep them as a part of the prefix, and therefore lock
+    /// different keys. To share locks with those processes, keep the quotes here too, by writing
+    /// `'"shop:"'`. The message also explains how to remove the quotes everywhere.
     ///
-    /// The check misses such processes in the plain mode, if the Redis user may not read their keys,
-    /// or if they first use the server after this process has connected.
+    /// Such processes go unnoticed in three cases: in the plain mode, if the Redis user may not
+    /// read their keys, and if they first use the server after this process has connected.
     QuotedPrefix,
 
     /// Any other reason. A later version may give it its own kind.
@@ -97,8 +101,8 @@ pub enum CauseKind {
 }
 
 impl CauseKind {
-    /// Returns whether every retry will fail until somebody changes a setting of this process or of
-    /// the server.
+    /// Returns `true` if every retry will fail until somebody changes a setting of this process or
+    /// of the server.
     ///
     /// ```
     /// use redlock_core::status::CauseKind;
@@ -141,8 +145,9 @@ pub(crate) struct Cause {
 /// A distinction that the library needs, and that the public [`CauseKind`] does not make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// Redis itself has refused a new connection because it is at `maxclients`. With TLS it can't
-    /// send that error, and a pool does not pass it on.
+    /// Redis has rejected a new connection with the error that it is at `maxclients`. This detail
+    /// is missing on TLS connections, where Redis can't send that error, and on the application's
+    /// pool, which does not pass the error on.
     AtMaxclients,
 }
 
@@ -160,8 +165,9 @@ impl Cause {
         Self::new(CauseKind::Other, message)
     }
 
-    /// Returns a failure of the same kind with another message. It has no `detail`, so that the
-    /// reported failure of a Sentinel or of another cluster node can't pass for one of the server.
+    /// Returns a failure of the same kind with another message. The `detail` is dropped, because a
+    /// reworded failure may come from a Sentinel or another cluster node. Otherwise a Sentinel at
+    /// `maxclients`, for example, would look as if the lock server itself were at `maxclients`.
     pub(crate) fn reworded(&self, message: impl Into<Arc<str>>) -> Self {
         Self::new(self.kind, message)
     }

@@ -1,8 +1,8 @@
 //! The clock that measures leases.
 //!
 //! `std::time::Instant` stops while the machine is suspended. A lease measured with `Instant` would
-//! seem valid long after its key expired on the servers. [`SystemClock`] keeps running. Tests can
-//! use their own [`Clock`].
+//! seem valid long after its key expired on the servers. [`SystemClock`] keeps running during a
+//! suspension. Tests can use their own [`Clock`].
 
 use std::fmt;
 use std::future::pending;
@@ -32,7 +32,7 @@ impl Moment {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns the moment that lies `duration` before this one.
+    /// Returns the moment that lies `duration` before this one, but not before the clock's origin.
     pub(crate) const fn earlier_by(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(duration))
     }
@@ -56,8 +56,9 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the time of the wall clock in microseconds since 1970.
     ///
-    /// It is compared with the clocks of the servers if
-    /// [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew) is set. Leases don't depend on it.
+    /// If [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew) is set, this time is
+    /// compared with the clocks of the servers. Leases don't depend on the wall clock time that
+    /// this method returns.
     fn unix_micros(&self) -> u64 {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_1970.as_micros()).unwrap_or_default()
@@ -100,11 +101,13 @@ impl<C: Clock> Clock for Arc<C> {
 
 /// The default clock. It never runs backwards.
 ///
-/// On Linux it reads `CLOCK_BOOTTIME`. Whenever the wall clock jumps forward, `SystemClock` jumps
-/// forward by the same amount, because after a virtual machine was frozen, the wall clock is often
-/// the only clock that gets corrected. Such a jump may end a lease too early, which is safe,
-/// whereas a lease that ends too late is not. On other systems, `SystemClock` reads the monotonic
-/// clock.
+/// On Linux it reads `CLOCK_BOOTTIME`, which keeps running while the machine is suspended. In
+/// addition, whenever the wall clock jumps forward, `SystemClock` jumps forward by the same amount.
+/// The reason is that after a virtual machine was frozen, the wall clock is often the only clock
+/// that gets corrected. Such a jump may end a lease too early, which is safe, whereas a lease that
+/// ends too late is not.
+///
+/// On other systems, `SystemClock` reads the monotonic clock.
 #[derive(Debug, Default)]
 pub struct SystemClock {
     #[cfg(target_os = "linux")]
@@ -150,7 +153,8 @@ mod linux {
     use super::Moment;
 
     /// The smallest change of the offset between wall clock and boot clock that counts as a step,
-    /// in nanoseconds. Smaller changes are noise, because the clocks are read one after the other.
+    /// in nanoseconds. A *step* is a sudden jump of the wall clock. Smaller changes are noise,
+    /// because the clocks are read one after the other.
     const MIN_STEP_NANOS: u64 = 1_000_000;
 
     pub(super) fn boottime() -> Duration {
@@ -168,11 +172,13 @@ mod linux {
     /// The sum of all forward steps of the wall clock, in nanoseconds.
     ///
     /// A backward step is not subtracted from the sum. It only changes the offset from which later
-    /// steps are measured.
+    /// steps are measured. For example, if the wall clock is set back by an hour, and then forward
+    /// by a minute, the sum grows by one minute.
     #[derive(Debug, Default)]
     pub(super) struct ForwardSteps {
         sum: AtomicU64,
-        /// The wall clock minus the boot clock.
+        /// The wall clock minus the boot clock, in nanoseconds. It is 0 before the first
+        /// measurement.
         offset: AtomicI64,
         updating: Mutex<()>,
     }
@@ -192,8 +198,8 @@ mod linux {
             Moment(boot + Duration::from_nanos(self.sum.load(Ordering::Relaxed)))
         }
 
-        /// Measures the offset between the clocks again, and adds a forward step to `sum`. The
-        /// mutex keeps two threads from counting the same step.
+        /// Measures the offset between the clocks again, and if the offset has grown, adds the
+        /// difference to `sum`. The mutex keeps two threads from counting the same step.
         ///
         /// The process can be paused between two reads, so the offset is only known to lie in
         /// `least..=most`. A step is assumed only if the stored offset is outside that range.
@@ -248,7 +254,7 @@ impl Clock for TokioClock {
 }
 
 /// Sleeps until `moment`. It reads the clock at least once a second, because tokio's timers stop
-/// while the machine is suspended and the clock does not.
+/// while the machine is suspended, whereas `clock` keeps running.
 pub(crate) async fn sleep_until(clock: &dyn Clock, moment: Moment) {
     if moment == Moment::NEVER {
         return pending().await;
@@ -287,7 +293,8 @@ mod tests {
         }
     }
 
-    /// The wall clock and the boot clock of a machine. `pause` passes at each read.
+    /// The wall clock and the boot clock of a simulated machine. After each read of either clock,
+    /// both advance by `pause`.
     #[cfg(target_os = "linux")]
     #[derive(Default)]
     struct Machine {

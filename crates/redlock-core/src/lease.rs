@@ -39,9 +39,13 @@ impl Lease {
         &self.0.key
     }
 
-    /// Returns the slot of this holder, from 0, if the lock is one of several
-    /// [permits](crate::LockRequest::permits) or of several [readers](crate::LockRequest::read). No
-    /// two holders have the same slot.
+    /// Returns the number of the slot that this holder has in a
+    /// [semaphore](crate::LockRequest::permits), or among the [readers](crate::LockRequest::read)
+    /// of a read-write lock. Returns `None` for an ordinary lock.
+    ///
+    /// A semaphore with N permits consists of N Redis keys, its *slots*, which are numbered from 0.
+    /// Each holder locks one of them, so no two holders have the same slot at the same time.
+    /// Readers have slots in the same way.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -67,24 +71,27 @@ impl Lease {
     ///
     /// The lease lasts for one TTL minus the allowed clock drift. That time counts from the moment
     /// at which this process sent the acquisition, or the last extension that a majority has
-    /// confirmed. [`SystemClock`](crate::clock::SystemClock) describes what happens while the machine is
+    /// confirmed. For example, with the default settings, a lock whose acquisition was sent 2 s ago
+    /// has about 7.9 s left: the TTL of 10 s, minus 102 ms of drift, minus 2 s.
+    /// [`SystemClock`](crate::clock::SystemClock) describes what happens while the machine is
     /// suspended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }
 
-    /// Returns the `Instant` at which the lease ends. The result is outdated as soon as the lease
-    /// is extended, and an `Instant` does not count the time in which the machine is suspended. So
-    /// prefer [`remaining`](Self::remaining).
+    /// Returns the `Instant` at which the lease ends.
+    ///
+    /// Prefer [`remaining`](Self::remaining). The returned `Instant` is outdated as soon as the
+    /// lease is extended, and it does not account for time in which the machine is suspended.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
         let now = Instant::now();
         now.checked_add(self.remaining()).unwrap_or(now)
     }
 
-    /// Returns whether the lock was lost before it was released. [`state`](Self::state) has the
-    /// reason.
+    /// Returns `true` if the lock was lost before it was released. [`state`](Self::state) returns
+    /// the reason.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         matches!(self.state(), LeaseState::Lost(_))
@@ -92,8 +99,8 @@ impl Lease {
 
     /// Waits until the lock is lost, and returns the reason.
     ///
-    /// It returns at the end of the validity at the latest, whether or not a server answers. It
-    /// never returns if the lock is released first.
+    /// The future completes at the latest when the lease expires, even if no server answers. If the
+    /// lock is released first, the future never completes.
     ///
     /// ```
     /// # async fn step() {}
@@ -146,8 +153,8 @@ impl Lease {
         self.0.wait_for(|state| (state != seen).then_some(state)).await
     }
 
-    /// Checks that at least `remaining` is left. Call it right before work that can't be undone. It
-    /// sends no command.
+    /// Checks that the lock stays valid for at least `remaining`. Call this right before work that
+    /// can't be undone. The check is local, and sends no command to the servers.
     ///
     /// If this process or the network stalls after the check, a write can still arrive after the
     /// end of the lease. The database therefore has to check the
@@ -169,7 +176,7 @@ impl Lease {
     /// # Errors
     ///
     /// [`Lost`](crate::ErrorKind::Lost) if the lock was lost or released, and
-    /// [`Expired`](crate::ErrorKind::Expired) if less than `remaining` is left.
+    /// [`Expired`](crate::ErrorKind::Expired) if the lock is valid for less than `remaining`.
     pub fn ensure(&self, remaining: Duration) -> Result<(), LockError> {
         match self.state() {
             LeaseState::Lost(reason) => Err(self.0.lost_error(reason)),
@@ -185,16 +192,17 @@ impl Lease {
     }
 
     /// Returns the [`FencingToken`] of this lock, which is larger than the tokens of all earlier
-    /// locks of the key. For a permit or a reader, only tokens of the same slot can be compared.
-    /// `None` in [`Safety::Plain`](crate::config::Safety::Plain).
+    /// locks of the key. For a semaphore or a read lock, only the tokens of the same
+    /// [`slot`](Self::slot) can be compared. Returns `None` in
+    /// [`Safety::Plain`](crate::config::Safety::Plain), which has no fencing tokens.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.0.fence.map(|fence| fence.token)
     }
 
-    /// Returns the reason why the fencing token is larger than earlier tokens: either the counters
-    /// of a majority guarantee that, or the token relies on the clocks. Returns `None` in
-    /// [`Safety::Plain`](crate::config::Safety::Plain).
+    /// Returns the reason why the fencing token is larger than earlier tokens: either a majority of
+    /// the servers remembers the earlier tokens, or the order relies on the servers' clocks.
+    /// Returns `None` in [`Safety::Plain`](crate::config::Safety::Plain).
     #[must_use]
     pub fn fence_basis(&self) -> Option<FenceBasis> {
         self.0.fence.map(|fence| fence.basis)

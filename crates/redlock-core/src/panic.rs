@@ -1,4 +1,5 @@
-//! Panics in background tasks, converted to errors with their message.
+//! Catches panics in background tasks, and converts them to errors that contain the panic's
+//! message.
 //!
 //! An uncaught panic would end a background task silently. The callers that depend on the task
 //! would then wait until their deadline, and report a timeout instead of the real cause.
@@ -24,13 +25,14 @@ pub(crate) fn caught_now<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, A
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| describe(name, &*panic))
 }
 
-/// Logs an event, and continues if the application's subscriber panics.
+/// Calls `event`, which logs something, and ignores a panic of the application's `tracing`
+/// subscriber.
 pub(crate) fn try_log(event: impl FnOnce()) {
     let _logged_or_panicked = catch_unwind(AssertUnwindSafe(event));
 }
 
-/// Runs the work of a task, and starts it again after a panic, which may come from the
-/// application's clock or from its log subscriber.
+/// Runs the work of a task, and starts the work again whenever it panics. A panic may come from the
+/// application's `Clock` or from its `tracing` subscriber.
 pub(crate) async fn restarted<F: Future>(name: &str, work: impl Fn() -> F) {
     while caught(name, work()).await.is_err() {
         sleep(PAUSE_AFTER_PANIC).await;

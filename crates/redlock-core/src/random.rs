@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 /// The number of random bytes in a token.
 const LEN: usize = 16;
 
-/// The number of tokens for which bytes are drawn in advance.
+/// The number of tokens for which one system call draws random bytes in advance.
 const TOKENS_PER_DRAW: usize = 8;
 
 /// How long random bytes that were drawn in advance may be used. Drawing in advance saves a system
@@ -37,7 +37,7 @@ fn draw<const N: usize>() -> Result<[u8; N], Error> {
     fill(&mut bytes).map(|()| bytes)
 }
 
-/// The bytes that a thread has drawn in advance.
+/// The random bytes that a thread has drawn from the operating system in advance.
 struct Drawn {
     unused: SmallVec<[u8; LEN], TOKENS_PER_DRAW>,
     at: Option<Instant>,

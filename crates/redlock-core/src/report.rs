@@ -13,7 +13,8 @@ use crate::protocol::votes::{Vote, majority};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerReport {
-    /// Host, port and database, or the path of the socket; never a password.
+    /// The address of the server: its host, port and database, or the path of its socket. It never
+    /// contains a password.
     pub server: String,
     /// The answer.
     pub answer: ServerAnswer,
@@ -26,14 +27,15 @@ impl ServerReport {
         Self { server: server.into(), answer, cause }
     }
 
-    /// Returns the kind of the reason in [`ServerAnswer::Refused`] or [`ServerAnswer::Failed`], and
-    /// `None` for other answers.
+    /// Returns the kind of failure if the answer is [`ServerAnswer::Refused`] or
+    /// [`ServerAnswer::Failed`], and `None` for other answers.
     #[must_use]
     pub const fn cause(&self) -> Option<CauseKind> {
         self.cause
     }
 
-    /// The time until the key is free on this server. `None` if the answer is not a vote.
+    /// Returns the time until the key is free on this server, or `Duration::MAX` if the key has no
+    /// known expiry. Returns `None` if the server did not vote, for example because it timed out.
     pub(crate) fn free_in(&self) -> Option<Duration> {
         match self.answer {
             // `remaining` is `None` if the key never expires, or if the command did not read its
@@ -44,7 +46,8 @@ impl ServerReport {
         }
     }
 
-    /// The holder and the remaining time, if the server has shown a lock of this library.
+    /// Returns the holder's label and the key's remaining TTL, if the server has reported both.
+    /// Only the locks of this library have a label.
     pub(crate) fn lock(&self) -> Option<(&Arc<str>, Duration)> {
         match &self.answer {
             ServerAnswer::Held { label, remaining } => label.as_ref().zip(*remaining),
@@ -52,7 +55,7 @@ impl ServerReport {
         }
     }
 
-    /// Whether another program keeps data of another type under the key.
+    /// True if another program stores a value that is not a string, such as a list, under the key.
     pub(crate) fn is_occupied(&self) -> bool {
         self.cause == Some(CauseKind::WrongType)
     }
@@ -68,9 +71,10 @@ impl fmt::Display for ServerReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// Whether a majority of the servers has the key.
+    /// `true` if the key exists on a majority of the servers.
     pub held: bool,
-    /// The label of the holder, if it uses this library.
+    /// The label of the holder, if the holder uses this library. If the servers report different
+    /// holders, this is the one whose key has the most time left.
     pub holder: Option<Arc<str>>,
     /// The time until the key is free on a majority of the servers, if it is neither extended nor
     /// released. `None` if that time is unknown, or if the key never expires because another
@@ -97,7 +101,8 @@ impl GroupHealth {
         self.servers.iter().filter(|server| server.answer.is_vote()).count()
     }
 
-    /// Returns whether a majority can vote. Without one, no key of this group can be locked.
+    /// Returns `true` if a majority of the servers can vote. Without a majority, no key of this
+    /// group can be locked.
     #[must_use]
     pub fn has_majority(&self) -> bool {
         self.voting() >= majority(self.servers.len())
@@ -132,7 +137,7 @@ impl Holding {
         Self { label: longest.1, free_in }
     }
 
-    /// Whether one holder has the key on a majority of the servers.
+    /// True if a majority of the servers reports the key as held, all with the same label.
     pub(crate) fn has_majority(servers: &[ServerReport]) -> bool {
         let holders = servers.iter().filter_map(|server| match &server.answer {
             ServerAnswer::Held { label, .. } => Some(label),
@@ -143,17 +148,25 @@ impl Holding {
     }
 }
 
-/// A split vote: the servers have denied a key, or each of its slots, and show no holder on a
-/// majority. Either nobody has the lock, or its majority includes a server that did not vote.
+/// A split vote: a lock was denied, but no single holder has the key on a majority of the servers.
+/// For example, of three servers one has the key for process A, one for process B, and one does not
+/// answer. Either nobody holds the lock, or the holder's majority includes a server that did not
+/// vote.
+///
+/// A request for a semaphore or a read lock has a split vote if the vote on each of its slots was
+/// split.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Split {
+    /// True if a server could not vote, for example because it timed out or is in quarantine. A
+    /// server whose answer was merely not awaited does not count.
     pub(crate) has_failed_server: bool,
-    /// The longest remaining time of a lock on any of the servers.
+    /// The longest remaining TTL that any server has reported for a lock of this library.
     pub(crate) longest_lock: Duration,
 }
 
 impl Split {
-    /// Returns `None` if the answers to a denied request show a holder, or no server was asked.
+    /// Returns the split vote that the answers to a denied request show. Returns `None` if one
+    /// holder has the key on a majority of the servers, or if no server was asked.
     pub(crate) fn of(servers: &[ServerReport]) -> Option<Self> {
         if servers.is_empty() || Holding::has_majority(servers) {
             return None;
@@ -168,7 +181,7 @@ impl Split {
         })
     }
 
-    /// Combines the votes on two slots.
+    /// Combines the split votes on two slots of the same key.
     pub(crate) fn and(self, other: Self) -> Self {
         Self {
             has_failed_server: self.has_failed_server || other.has_failed_server,

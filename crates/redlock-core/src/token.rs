@@ -11,25 +11,31 @@ use crate::random::token_bytes;
 /// The longest label, in bytes.
 pub(crate) const MAX_LABEL_LEN: usize = 64;
 
-/// The markers by which a token names the slot of a shared lock. The first string of each pair is
-/// the marker in the token. The second is the letter that precedes the slot's number in the slot's
-/// key. So a token for the permit `KEY#3` ends in `ff0003`, and a token for the reader slot
-/// `KEY#r3` ends in `ff1003`.
+/// The *slot marks*: hex digits near the end of a token that tell which slot of a semaphore or of a
+/// read-write lock the token locks. The first string of each pair is the mark in the token. The
+/// second is the letter that precedes the slot's number in the slot's key. So a token for the
+/// permit `KEY#3` ends in `ff0003`, and a token for the reader slot `KEY#r3` ends in `ff1003`.
 const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
 
-/// The end of the token with which a writer holds the writer key.
+/// The *writer mark*: the last six hex digits of the token with which a writer holds the writer
+/// key, the extra Redis key that the writers of a read-write lock take.
 const WRITER_MARK: &str = "ff2000";
 
-/// The first random digits of the token of a lock with an alias.
+/// The *alias mark*: the first five hex digits of the token of a lock whose key has an alias (a
+/// second Redis key of the same lock).
 const ALIAS_MARK: &str = "ff3a5";
 
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
 ///
-/// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every
-/// attempt. For a permit, a reader or a writer, 24 of these bits name its slot or role instead, and
-/// 20 mark a key with an [alias](super::locks::IntoKey#aliases). Any process that has the token can
-/// extend and release the lock, which is how a lock is handed off to another process. Because the
-/// token is thus a secret, `Debug` hides its random half.
+/// A token consists of the label of the holder, a colon, and 128 random bits in hexadecimal. Every
+/// attempt to acquire a lock gets a new token.
+///
+/// Any process that has the token can extend and release the lock, which is how a lock is handed
+/// off to another process. The token is thus a secret, and `Debug` shows only its label.
+///
+/// In some tokens, a few of the 128 bits are not random. In a semaphore or a read-write lock, 24
+/// bits identify the holder's slot, or mark the holder as a writer. If the key has an
+/// [alias](super::locks::IntoKey#aliases), 20 bits record that fact.
 ///
 /// ```
 /// use redlock_core::locks::Token;
@@ -45,7 +51,7 @@ pub struct Token(Arc<str>);
 impl Token {
     const MAX_LEN: usize = 128;
 
-    /// Creates a new random token. The label must have been checked.
+    /// Creates a new random token. `label` must satisfy [`is_label`].
     pub(crate) fn generate(label: &str) -> Result<Self, getrandom::Error> {
         let random = token_bytes()?;
         // The text is built on the stack, so that the token itself is the only allocation.
@@ -56,9 +62,10 @@ impl Token {
         Ok(Self(str::from_utf8(&text[..len]).unwrap_or_default().into()))
     }
 
-    /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the
-    /// token's last six digits, so that `unlock` and `adopt` can find it. The token keeps the form
-    /// `label:<32 hex digits>`, which version 0.3.0 reads during a rolling deployment.
+    /// If `key` is a slot of a semaphore or of a read-write lock, such as `KEY#3` or `KEY#r3`,
+    /// encodes the slot in the token's last six digits, so that `unlock` and `adopt` can find it.
+    /// The token keeps the form `label:<32 hex digits>`, because this and other processes can read
+    /// the holder's label only from a value of that form (see [`label_of`]).
     pub(crate) fn with_slot_mark(self, key: &[u8]) -> Self {
         let is_digit = |byte: &&u8| byte.is_ascii_digit();
         let (rest, number) =
@@ -70,21 +77,22 @@ impl Token {
         self.ending_in(format_args!("{mark}{:0>3}", String::from_utf8_lossy(number)))
     }
 
-    /// Marks the token as the token of a writer. Readers that see this mark take no free slots, so
-    /// that the writer gets them.
+    /// Marks the token as the token of a writer. While readers see the writer mark under the writer
+    /// key, they take no free slots, so that the writer gets all slots.
     pub(crate) fn with_writer_mark(self) -> Self {
         self.ending_in(WRITER_MARK)
     }
 
-    /// Marks the token as one that is stored under a key and its alias. A lock of version 0.3.0 has
-    /// only one of the two keys, so the mark tells a missing key from a lost one.
+    /// Marks the token as one that is stored under both a key and its alias. A token without the
+    /// alias mark is stored under only one of the two keys. So if one of the keys lacks a token
+    /// that another process has handed off, the mark tells whether that key was lost or never set.
     pub(crate) fn with_alias_mark(self) -> Self {
         let label = self.label();
         let kept = self.0.get(label.len() + 1 + ALIAS_MARK.len()..).unwrap_or_default();
         Self(format!("{label}:{ALIAS_MARK}{kept}").into())
     }
 
-    /// Whether the token has the mark of an alias. One random token in a million has it by chance.
+    /// True if the token has the alias mark. One random token in a million has it by chance.
     pub(crate) fn has_alias_mark(&self) -> bool {
         self.0.split_once(':').is_some_and(|(_, digits)| digits.starts_with(ALIAS_MARK))
     }
@@ -95,7 +103,7 @@ impl Token {
     }
 
     /// Returns the slot that the token names, such as `3` or `r3`. The result is only a hint,
-    /// because a random token can end in a slot marker by chance.
+    /// because a random token can end in a slot mark by chance.
     pub(crate) fn slot(&self) -> Option<String> {
         let (rest, number) = self.0.split_at_checked(self.0.len().checked_sub(3)?)?;
         let (_, name) = SLOT_MARKS.iter().find(|(mark, _)| rest.ends_with(mark))?;
@@ -129,20 +137,20 @@ pub(crate) fn label_of(raw: &[u8]) -> Option<&str> {
     (is_random && is_label(label)).then_some(label)
 }
 
-/// Whether the value of a key has the [mark of a writer](Token::with_writer_mark). The result is only a
+/// True if the value of a key has the [writer mark](Token::with_writer_mark). The result is only a
 /// hint, because a random token can end in that mark by chance.
 pub(crate) fn has_writer_mark(raw: &[u8]) -> bool {
     raw.ends_with(WRITER_MARK.as_bytes())
 }
 
-/// Whether `label` has 1 to [`MAX_LABEL_LEN`] visible ASCII characters and no colon.
+/// True if `label` has 1 to [`MAX_LABEL_LEN`] visible ASCII characters and no colon.
 pub(crate) fn is_label(label: &str) -> bool {
     (1..=MAX_LABEL_LEN).contains(&label.len())
         && label.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
 }
 
-/// Parses a token that another process handed off. Tokens of other libraries are accepted if they
-/// have 1 to 128 visible ASCII characters.
+/// Parses a token that another process handed off. Tokens of other libraries are accepted too, if
+/// they have 1 to 128 visible ASCII characters.
 impl FromStr for Token {
     type Err = InvalidToken;
 

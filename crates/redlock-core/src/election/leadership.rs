@@ -17,8 +17,8 @@ use crate::tasks::yielding::cooperate;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// This process leads. The term belongs to a call of `run` on the watched [`Election`], or on a
-    /// clone of that election.
+    /// This process leads, through a call of `run` on the watched [`Election`] or on one of its
+    /// clones.
     Leading,
     /// Another candidate leads, or there is no leader.
     Following {
@@ -31,7 +31,8 @@ pub enum Role {
 
 /// A view of an [`Election`], as [`Election::watch`] returns it.
 ///
-/// It needs no task in the background. Only [`changed`](Self::changed) reads from the servers.
+/// It tells whether this process leads, and if not, which process does. It runs no background task.
+/// Only [`changed`](Self::changed) reads from the servers.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -49,7 +50,8 @@ pub struct Leadership {
     latest: watch::Receiver<Option<Lease>>,
     role: Role,
     next_read: Instant,
-    /// The number of reads since the last change.
+    /// The number of reads from the servers since the role last changed. The pause between two
+    /// reads grows with this number.
     reads: u32,
 }
 
@@ -58,11 +60,12 @@ impl Leadership {
         Self { election, latest, role: Role::Unknown, next_read: Instant::now(), reads: 0 }
     }
 
-    /// Returns the role, without a command to the servers.
+    /// Returns the role of this process, without sending a command to the servers.
     ///
-    /// [`Role::Leading`] is exact: it begins and ends with the validity of a term. If this process
-    /// does not lead, the result is the role that [`changed`](Self::changed) returned last, or
-    /// [`Role::Unknown`] until it has returned one.
+    /// [`Role::Leading`] is always up to date: it is returned exactly while the lease of a term is
+    /// valid. Other roles may be outdated. If this process does not lead, the result is the role
+    /// that [`changed`](Self::changed) returned last. It is [`Role::Unknown`] if `changed` has not
+    /// returned yet, or last returned `Leading`.
     #[must_use]
     pub fn role(&self) -> Role {
         match (&self.role, self.valid_term()) {
@@ -75,10 +78,10 @@ impl Leadership {
     /// Waits until the role differs from the one that this method returned last, and returns it.
     /// The first call returns as soon as the role is known.
     ///
-    /// This method returns at once when a term of this process begins or ends. To notice changes
-    /// among other leaders, it polls the key on the servers with the pauses of the [retry
-    /// policy](crate::config::ConfigBuilder::retry_interval). By default, it polls at least every 3
-    /// seconds.
+    /// This method returns at once when a term of this process begins or ends. To notice when other
+    /// processes begin or stop leading, it polls the key on the servers. The pauses between two
+    /// polls follow [`retry_interval`](crate::config::ConfigBuilder::retry_interval), and are at
+    /// most 3 seconds by default.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -104,7 +107,7 @@ impl Leadership {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the next call returns the change.
+    /// If the future is dropped, no change is lost: the next call returns it.
     pub async fn changed(&mut self) -> Result<Role, LockError> {
         cooperate().await;
         loop {
@@ -114,7 +117,8 @@ impl Leadership {
                     continue;
                 }
                 Some(_) => {
-                    // A pause that began before this term must not delay the read after its end.
+                    // Cancel the pause that began before this term, so that the servers are read as
+                    // soon as the term ends.
                     self.next_read = Instant::now();
                     Role::Leading
                 }
@@ -142,9 +146,9 @@ fn is_valid(state: LeaseState) -> bool {
     matches!(state, LeaseState::Held | LeaseState::Jeopardy)
 }
 
-/// Polls the servers until they show that the key is free, or that one leader has a majority. The
-/// state of the backoff is kept in `next_read` and `reads`, so that it is not lost if this future
-/// is dropped.
+/// Polls the servers until they show that the key is free, or that one leader has the key on a
+/// majority. Returns `Role::Unknown` if too few servers vote. The state of the backoff is kept in
+/// `next_read` and `reads`, so that it is not lost if this future is dropped.
 async fn read_role(
     election: &Election,
     next_read: &mut Instant,
@@ -173,7 +177,9 @@ async fn read_role(
 }
 
 /// Returns the label of the holder that has the key on a majority of the servers. A minority is not
-/// enough, because a candidate that fails to acquire the lock may have the key there for a moment.
+/// enough, because a candidate that fails to acquire the lock may have the key on a minority for a
+/// moment. Returns `None` if no holder has a majority, and `Some(None)` if the holder has no label
+/// because it uses another library.
 fn leader(servers: &[ServerReport]) -> Option<Option<Arc<str>>> {
     let labels = || {
         servers.iter().filter_map(|report| match &report.answer {

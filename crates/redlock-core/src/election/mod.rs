@@ -1,8 +1,8 @@
 //! Leader election: one process at a time does the work, and another one takes over if it fails.
 //!
-//! [`Redlock::election`] returns an [`Election`], whose page begins with an example. The time for
-//! which one process leads is a [`Term`]. A term is an ordinary lock that is renewed. Everything
-//! that is true of a lock is therefore true of a term.
+//! [`Redlock::election`] returns an [`Election`], whose documentation has an example. The period in
+//! which one process leads is a [`Term`]. During a term, the leader holds an ordinary lock that is
+//! renewed, so a term has the same guarantees and limits as any other lock.
 
 mod leadership;
 mod term;
@@ -60,7 +60,8 @@ pub struct Election {
     ttl: Duration,
     label: Option<String>,
     name: &'static str,
-    /// The latest term of this election and its clones.
+    /// The lease of the latest term that this process has won through this `Election` or one of its
+    /// clones. [`Leadership`] watches it.
     latest: Arc<watch::Sender<Option<Lease>>>,
 }
 
@@ -88,8 +89,8 @@ impl Redlock {
 }
 
 impl Election {
-    /// Sets the time after which another process may lead if the leader fails. The time has the
-    /// same limits as [`LockRequest::ttl`].
+    /// Sets the time to live of the leader's lock. If the leader fails, another process can take
+    /// over after this time. It has the same limits as [`LockRequest::ttl`].
     ///
     /// Default: the configured TTL, which is 10 seconds by default.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -97,10 +98,12 @@ impl Election {
         self
     }
 
-    /// Sets the label that [`Role::Following`] shows in other processes while this one leads: 1 to
-    /// 64 visible ASCII characters without `:`. Give each process its own label.
+    /// Sets the label that identifies this process as the leader. Other processes see it in
+    /// [`Role::Following`]. A label has 1 to 64 visible ASCII characters, and no `:`. Give each
+    /// process its own label.
     ///
-    /// Default: the configured label, which is host name and process id by default.
+    /// Default: the configured label, which by default consists of the host name and the process
+    /// id.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
         self
@@ -117,14 +120,15 @@ impl Election {
     /// Waits until this process leads, runs `work`, and returns its output. The lock is then
     /// released.
     ///
-    /// `work` is dropped at once when its term is lost or [resigned](Term::resign), and the
-    /// election continues: `work` is called again for the next term. Each term has a larger
-    /// [fencing token](Lease::fencing_token) than all earlier ones, except in
-    /// [`Safety::Plain`](crate::config::Safety::Plain).
+    /// If the lock is lost or the term is [resigned](Term::resign), the future of `work` is dropped
+    /// at once, and this process becomes a candidate again. When it wins another term, `work` is
+    /// called again. Each term has a larger [fencing token](Lease::fencing_token) than all earlier
+    /// ones, except in [`Safety::Plain`](crate::config::Safety::Plain).
     ///
-    /// An error or a panic of `work` ends this call, so the process is no longer a candidate. If
-    /// the process has to stay a candidate, copy the [recipe of the
-    /// guide](crate::guide::leader_election), which only resigns the term after a failure.
+    /// If `work` returns an error or panics, this call ends, so the process is no longer a
+    /// candidate. If the process has to stay a candidate, copy the
+    /// [recipe in the guide](crate::guide::leader_election), which resigns the term after a failure
+    /// instead of returning.
     ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has
     /// spawned keep running after the end of a term, unless they check the `Term` themselves.
@@ -180,7 +184,8 @@ impl Election {
         }
     }
 
-    /// Follows the election, whether or not this process is a candidate.
+    /// Returns a [`Leadership`], which reports who leads. This process does not have to be a
+    /// candidate.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -245,7 +250,8 @@ impl Election {
         self.redlock.config().drift().validity_of(self.ttl)
     }
 
-    /// Pauses long enough for every other candidate to try to lock the key.
+    /// Pauses long enough for every other candidate to try to lock the key, so that this process
+    /// does not win the next term right away.
     async fn yield_to_others(&self) {
         let config = self.redlock.config();
         let pause =

@@ -9,8 +9,8 @@ use tokio::sync::SetOnce;
 use crate::error::LockError;
 use crate::lease::{Lease, LeaseState};
 
-/// The time in which this process leads, as [`Election::run`](crate::election::Election::run) passes it to
-/// the work.
+/// One period in which this process leads. [`Election::run`](crate::election::Election::run) passes
+/// a `Term` to the work.
 ///
 /// A `Term` is cheap to clone, and dereferences to the [`Lease`] of its lock. Tasks that outlive
 /// the work have to call [`ensure`](Self::ensure) to check that this process still leads. Do not
@@ -39,15 +39,19 @@ impl Term {
     }
 
     /// Checks that this process leads for at least `remaining` from now on. Call it right before
-    /// work that can't be undone. It sends no command. A term is renewed every third of its time to
-    /// live, so `remaining` should be at most half of the time to live.
+    /// work that can't be undone. It sends no command to the servers.
     ///
-    /// An error of this method ends the term, as [`resign`](Self::resign) does. The work can
-    /// therefore return the error by `?`, and the election continues.
+    /// The term's lock is renewed each time a third of its time to live has passed, so `remaining`
+    /// should be at most half of the time to live. With the default of 10 seconds, ask for at most
+    /// 5 seconds.
     ///
-    /// The exception is a `remaining` that is longer than any term can be valid without a renewal,
-    /// so that the check can never pass. That error does not end the term. If the work returns it,
-    /// [`run`](crate::election::Election::run) passes it on to its caller.
+    /// If the check fails, the term ends, as after [`resign`](Self::resign). The work can therefore
+    /// return the error with `?`: `run` discards that output, and this process becomes a candidate
+    /// again.
+    ///
+    /// There is one exception. If `remaining` is longer than the time to live minus the allowed
+    /// clock drift, the check can never pass, and its error does not end the term. If the work
+    /// returns that error, [`run`](crate::election::Election::run) passes it on to its caller.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -81,14 +85,15 @@ impl Term {
         ensured
     }
 
-    /// Ends the term. The work is dropped at its next `await`, and the lock is released. This
-    /// process is a candidate again after a pause in which every other candidate can become the
-    /// leader.
+    /// Ends the term. The work is cancelled at its next `await`, and the lock is released. This
+    /// process then pauses, so that the other candidates can take over, and afterwards becomes a
+    /// candidate again.
     ///
-    /// The pause is the longest pause of the [retry policy](crate::config::ConfigBuilder::retry_interval),
-    /// or the election's time to live if that is shorter. A short margin is added, which makes 3.05
-    /// seconds by default. If the work resigns and then returns before its next `await`, its output
-    /// is dropped, and the election continues.
+    /// The pause lasts as long as the longest
+    /// [`retry_interval`](crate::config::ConfigBuilder::retry_interval), or the election's time to
+    /// live if that is shorter, plus a short margin. By default, that is 3 s plus 50 ms. If the
+    /// work resigns and then returns before its next `await`, its output is dropped, and the
+    /// election continues.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

@@ -1,4 +1,5 @@
-//! The error of a group without a majority: its cause, and when a retry may succeed.
+//! Builds the `Unavailable` error for a group in which no majority has voted: its message, and the
+//! time after which a retry may succeed.
 
 use std::time::Duration;
 
@@ -21,8 +22,9 @@ fn is_failing(report: &ServerReport) -> bool {
 }
 
 impl LockError {
-    /// The error if no majority has voted. `back_within` is the time within which a server that is
-    /// down is tried again.
+    /// Creates the error for a command on which no majority has voted, or on which the votes were
+    /// split. `back_within` is the longest time until this process tries again to reach a server
+    /// that is down.
     pub(crate) fn unavailable(servers: Vec<ServerReport>, back_within: Duration) -> Self {
         let votes = servers.iter().filter(|node| node.answer.is_vote()).count();
         let is_occupied = are_occupied(&servers);
@@ -79,7 +81,8 @@ impl LockError {
     }
 
     /// The error of an operation that needs all servers, such as `provision`, if some do not answer
-    /// or vote. `rule` states that requirement, and begins the message.
+    /// or vote. `rule` is the beginning of the message, and says that the operation needs all
+    /// servers.
     pub(crate) fn incomplete(
         rule: &str,
         servers: Vec<ServerReport>,
@@ -95,7 +98,8 @@ impl LockError {
     }
 }
 
-/// Whether only a quarantine keeps a majority from voting.
+/// True if only quarantines keep a majority from voting, so that waiting for their end is enough.
+/// False if a server rejects this process's configuration, or if a quarantine may be stuck.
 pub(super) fn are_quarantined(servers: &[ServerReport]) -> bool {
     let is_quarantined =
         |report: &&ServerReport| matches!(report.answer, ServerAnswer::Quarantined { .. });
@@ -120,14 +124,16 @@ pub(super) fn are_quarantined(servers: &[ServerReport]) -> bool {
         && servers.iter().filter(may_vote).count() >= majority(servers.len())
 }
 
-/// Whether data of another type under the key leaves too few servers for a majority.
+/// True if so many servers have a value of another type under the key, such as a list, that the
+/// other servers are not a majority.
 pub(super) fn are_occupied(servers: &[ServerReport]) -> bool {
     let free = servers.iter().filter(|report| !report.is_occupied()).count();
     !servers.is_empty() && free < majority(servers.len())
 }
 
-/// The time until a majority may vote again. A server in quarantine reports when its quarantine
-/// ends. A server that is down may be back when it is tried next.
+/// Returns the time until a majority may vote again. A server in quarantine reports when its
+/// quarantine ends. A server that is down is assumed to be back after `back_within`. For example,
+/// if three servers are in quarantine for another 5, 8 and 9 s, the result is 8 s.
 fn votes_in(servers: &[ServerReport], back_within: Duration) -> Duration {
     let mut waits: Vec<Duration> = servers
         .iter()
@@ -201,7 +207,8 @@ mod tests {
             assert!(error.to_string().contains("servers are in quarantine"), "{error}");
         }
 
-        // It waits for the counters of the server that is down.
+        // The quarantine time of this server is over, but it still waits for the fencing counters
+        // of the server that is down.
         let waits = || report(ServerAnswer::Quarantined { ready_in: Duration::ZERO });
         let other = || refused(CauseKind::OtherSettings);
         for servers in [

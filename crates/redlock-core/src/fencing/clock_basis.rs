@@ -1,4 +1,4 @@
-//! What this process remembers in order to decide whether a fencing token depends on clocks.
+//! Decides whether the order of a fencing token depends on the servers' clocks ([`FenceBasis`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,10 +7,15 @@ use crate::key::Key;
 use crate::protocol::fence::{Counter, FenceBasis};
 
 /// Detects the first fencing token that this process gets from a counter after the counter was
-/// seeded from a clock. For each counter of each server, this type remembers the incarnation (a
-/// period without a loss of data) in which this process last raised that counter.
-/// `Counter::Raised::by_clock` identifies the incarnation, and is zero if no clock has seeded its
-/// counters.
+/// seeded from a clock.
+///
+/// If a majority of the servers is new or has lost its data, the fencing counters are *seeded*:
+/// they start at the time on the servers' clocks. Only the clocks then ensure that the next token
+/// is larger than the tokens from before the loss.
+///
+/// For each counter of each server, this type remembers the incarnation (a period without a loss of
+/// data) in which this process last raised that counter. The `by_clock` field of `Counter::Raised`
+/// identifies the incarnation, and is zero if no clock has seeded its counters.
 #[derive(Debug)]
 pub(crate) struct ClockBasis {
     servers: usize,
@@ -26,8 +31,8 @@ impl ClockBasis {
     /// Records the servers that raised their counter to a token of `key`, and returns the basis of
     /// the token.
     ///
-    /// After a clock has seeded the counters, only the first token relies on that clock. The
-    /// counters order all later tokens.
+    /// After a clock has seeded the counters, only the first token relies on that clock. Each later
+    /// token is larger than the first because the counters only grow.
     pub(crate) fn basis(
         &self,
         key: &Key,

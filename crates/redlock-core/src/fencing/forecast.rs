@@ -1,42 +1,63 @@
-//! Estimates how far other processes will have raised a counter when the next proposal reaches it.
+//! Estimates how far other processes will have raised a fencing counter when this process's next
+//! proposal reaches it.
 //!
-//! Each attempt raises its counter, even a denied one, so a busy counter follows the servers'
-//! clocks. A number that is only just above the last read is then outdated when it arrives, by one
-//! round trip. A proposal has to allow for that time.
+//! A *proposal* is a number that an attempt wants as its fencing token. The servers accept it only
+//! if it is above their counter. If a proposal fails, the attempt reads the counter and proposes a
+//! larger number, until one is accepted. That loop is called a *search*.
 //!
-//! But other processes have to pass that proposal in turn. If each of them added a round trip to
-//! whatever it has read, they would drive each other ever further ahead of the clocks. So a forecast
-//! is the largest of three numbers, and none of them follows a single jump of the counter at the
-//! speed of a clock:
+//! Processes propose the time on the servers' clocks, and every attempt raises its counter, even a
+//! denied attempt. So a busy counter advances as fast as the clocks. A proposal just above the
+//! value that was read would fail, because the counter has advanced by one round trip when the
+//! proposal arrives. The proposal has to allow for that time.
 //!
-//! | the counter is raised by processes that | forecast |
+//! But other processes then have to exceed that proposal. If each of them added a round trip to
+//! whatever it has read, they would drive the counter ever further ahead of the clocks. So the
+//! forecast is the largest of three estimates, one for each way in which a counter can move. If the
+//! counter has jumped ahead only once, none of the estimates assumes that it keeps advancing from
+//! there as fast as a clock. The *lead* is how far a number is ahead of this process's estimate of
+//! the servers' time.
+//!
+//! | the counter is raised by processes that | estimate |
 //! |---|---|
 //! | follow the same clock | a round trip above the counter, but at most a round trip ahead of the clock |
-//! | follow a clock that is ahead | the smallest lead that any read of this search has shown |
-//! | count upwards from a jump | a small part of a round trip above the counter |
+//! | follow a clock that is ahead | the time plus the smallest lead that any read of this search has shown |
+//! | count upwards one by one after a jump | a small part of a round trip above the counter |
 //!
-//! A read shows the counter as the last attempt has left it, which may be a while ago. So each
-//! number has a margin, which grows with every proposal that fails.
+//! The second and third estimates are used only from the second read on. A read shows the counter
+//! as the last attempt has left it, which may be a while ago. So each estimate has a margin, which
+//! grows with every proposal that fails.
 //!
-//! A wrong forecast is safe, because it only selects the number that is proposed.
+//! For example, let a round trip take 320 µs, and the first read end at the time 1,000 µs. If the
+//! counter is at 800, the forecast is 1,120. If the counter is at 9,000, the forecast is only
+//! 1,320, and the second read, 320 µs later, decides. A counter at 9,320 follows a clock that is
+//! ahead, so the forecast is 9,640. A counter at 9,001 has jumped once, so the forecast is 9,011.
+//!
+//! A wrong forecast is safe, because it only selects the number that is proposed, and the servers
+//! still check that number. The search always proposes more than the counter that it has read, even
+//! if the forecast is lower.
 
-/// By which part of a round trip each failed proposal widens the margins, in the order of the
-/// table. Wider margins save round trips, but let the lead build up among several slow processes.
+/// The margins of the three estimates, in the order of the table in the module's documentation.
+/// Each failed proposal widens a margin by the round-trip time divided by its constant, so by 1/8,
+/// 1/16 or 1/64 of a round trip. Wider margins save round trips, but let several slow processes
+/// drive the counter ahead of the clocks.
 const SAME_CLOCK_PARTS: u64 = 8;
 const OTHER_CLOCK_PARTS: u64 = 16;
 const COUNTING_PARTS: u64 = 64;
 
-/// A round trip above this many microseconds may be a single stall, so it counts only up to twice
-/// the one before it.
+/// A round trip above this many microseconds (500 ms) may be a single stall. So the forecast caps
+/// each round-trip time at this value, or at twice the time that it used for the previous read if
+/// that is longer.
 const PLAUSIBLE_ROUND_TRIP: u64 = 500_000;
 
 /// One read of a counter. All values are microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRead {
     pub(crate) counter: u64,
-    /// The time between the request and its reply, including the wait in a lane.
+    /// The time between the request and its reply, including the time that the request waited in
+    /// this process's queue for the server.
     pub(crate) round_trip: u64,
-    /// The [time for proposals](super::Proposals::time) when the reply arrived.
+    /// The estimated time on the servers' clocks when the reply arrived, as
+    /// [`Proposals::time`](super::Proposals::time) returns it.
     pub(crate) time: u64,
 }
 
@@ -46,12 +67,14 @@ pub(crate) struct Forecast {
     reads: u64,
     last_counter: u64,
     last_round_trip: u64,
-    /// The smallest lead over the time with which any proposal so far would have met the counter.
+    /// The smallest lead that any read so far has shown. The lead of a read is
+    /// `counter + round_trip - time`: how far ahead of the time a proposal has to be to reach the
+    /// counter one round trip later.
     least_lead: Option<u64>,
 }
 
 impl Forecast {
-    /// Returns the number that the next proposal should reach.
+    /// Records `read`, and returns the number that the next proposal should reach.
     pub(crate) fn after(&mut self, read: CounterRead) -> u64 {
         let CounterRead { counter, round_trip, time } = read;
         let longest = self.last_round_trip.saturating_mul(2).max(PLAUSIBLE_ROUND_TRIP);
@@ -64,10 +87,12 @@ impl Forecast {
 
         let same_clock = expected.saturating_add(margin(self.reads, SAME_CLOCK_PARTS));
         let mut forecast = same_clock.min(time.saturating_add(round_trip));
-        // One read can't tell a counter that stays ahead from one that has jumped ahead and rests.
+        // The other two estimates need two reads. A single read does not show whether a counter
+        // that is ahead keeps advancing, or has jumped ahead once and stays there.
         if self.reads > 0 {
             let lead = least_lead.saturating_add(margin(self.reads - 1, OTHER_CLOCK_PARTS));
-            // A counter that has hardly grown since the last read follows no clock.
+            // If the counter has hardly grown since the last read, it does not follow a clock. So
+            // expect it to grow by at most twice as much as it just has.
             let growth = counter.saturating_sub(self.last_counter);
             let plausible = counter.saturating_add(growth.saturating_mul(2));
             let other_clock = time.saturating_add(lead).min(plausible);
@@ -89,7 +114,8 @@ impl Forecast {
 mod tests {
     use super::*;
 
-    /// The forecasts after reads that take 320 µs each, and of which the first ends at 1,000 µs.
+    /// Returns the forecast after each of three reads that find these `counters`. Each read takes
+    /// 320 µs, and the first ends at the time 1,000 µs.
     fn forecasts(counters: [u64; 3]) -> [u64; 3] {
         let mut forecast = Forecast::default();
         let mut time = 680;

@@ -1,4 +1,5 @@
-//! Fencing tokens, which let a store reject writes of earlier locks.
+//! Fencing tokens, which let a database or another store reject late writes from earlier holders of
+//! a lock.
 //!
 //! A lock expires after its TTL. Its holder may be paused right before a write, or the network may
 //! delay the write. The write then arrives while another process holds the lock. To detect that,
@@ -6,9 +7,11 @@
 //! that is smaller than the largest token it has seen. A token protects nothing unless the store
 //! checks it.
 //!
-//! Tokens follow the clocks of the servers, and usually cost no round trip. If other processes have
-//! already used larger numbers, a lock takes two or three more round trips. That happens to a process
-//! whose commands are delayed, or that follows a server whose clock is behind.
+//! A token is close to the time on the servers' clocks, in microseconds. The process proposes it
+//! along with the request for the lock, so it usually costs no extra round trip. If other processes
+//! have already used larger numbers, the acquisition takes two or three more round trips. That
+//! happens if the commands of a process are delayed, or if the process takes its time from a server
+//! whose clock is behind.
 //!
 //! # In SQL
 //!
@@ -29,23 +32,24 @@
 //!     ON CONFLICT (id) DO UPDATE SET total = $total, fence = $token WHERE reports.fence <= $token
 //! ```
 //!
-//! With SQLx, bind `i64::from(token)`. If no row was affected, a later lock has written. Roll back,
-//! and return an error to the caller.
+//! With SQLx, bind `i64::from(token)`. If no row was affected, a later holder of the lock has
+//! already written to the row. In that case, roll back, and return an error to the caller.
 //!
 //! - **Use `<=`, not `<`.** No two locks of a key have the same token, so an equal token belongs to
 //!   the same lock, which may write more than once. The token rejects late writes, not duplicate
-//!   ones. For those, use a unique key.
+//!   ones. To reject duplicates, use a unique key in the table.
 //! - **Use one column for each lock.** Tokens of different keys can't be compared. A row that is
 //!   written under the lock of an account and under the lock of a payment needs two columns.
-//! - **Keep the row.** A deleted row takes its fence with it, and a late insert would not be
-//!   rejected.
+//! - **Keep the row.** If you delete a row, its `fence` value is gone too, so a late insert by an
+//!   earlier holder would not be rejected.
 //!
 //! The payment service in `examples/payments` of the repository does this on SQLite.
 //!
 //! # In Redis
 //!
-//! [`FENCED_HSET`] is `HSET` with that check. The token is a field of the hash, so it is copied,
-//! restored and deleted together with the data that it protects.
+//! The script [`FENCED_HSET`] works like `HSET`, but first checks the fencing token. It stores the
+//! token in a field of the hash, so it is copied, restored and deleted together with the data that
+//! it protects.
 //!
 //! ```no_run
 //! use redlock_core::fencing::{FENCED_HSET, FencingToken};
@@ -63,7 +67,7 @@
 //! # Over HTTP
 //!
 //! Send the token in a header, `Fencing-Token: 1764000000000000`. The service that receives the
-//! request checks it. `tower_redlock::fencing` has both sides.
+//! request checks it. `tower_redlock::fencing` has the code for both the sender and the receiver.
 
 mod clock_basis;
 mod forecast;
@@ -81,24 +85,25 @@ pub(crate) use self::proposals::Proposals;
 use crate::key::Key;
 pub use crate::protocol::fence::FenceBasis;
 
-/// A script that writes fields of a hash in Redis or Valkey, unless a later lock has written to it.
+/// A script that writes fields of a hash in Redis or Valkey, unless a later holder of the lock has
+/// written to the hash.
 ///
 /// `KEYS[1]` is the hash. `ARGV` is the token, then each field with its value. The script returns
 /// 1, or 0 if it wrote nothing because the hash has a larger token in its `fence` field.
 /// [An example](self#in-redis) is in the documentation of the module.
 pub const FENCED_HSET: &str = include_str!("hset.lua");
 
-/// A number that is larger for every later lock of a key.
+/// A number that increases each time a key is locked.
 ///
 /// Send it along with each write under the lock. The store remembers the largest token and rejects
 /// smaller ones, so a write that was delayed can't overwrite the work of a later holder.
 /// [The module](crate::fencing) has examples for SQL, Redis and HTTP.
 ///
-/// For one key, no two locks have the same token. A lock that was requested after another one was
-/// acquired has the larger token. Clocks, pauses and networks don't matter for this, as long as a
-/// majority of the servers keeps its data. If a majority loses its data at once, the order depends
-/// on the servers' clocks, and [`Lease::fence_basis`](crate::Lease::fence_basis) returns
-/// [`FenceBasis::Clock`].
+/// For one key, no two locks have the same token. If lock B was requested after lock A was
+/// acquired, B has the larger token. As long as a majority of the servers keeps its data, this
+/// holds regardless of wrong clocks, paused processes and network delays. If a majority loses its
+/// data at once, the order depends on the servers' clocks, and
+/// [`Lease::fence_basis`](crate::Lease::fence_basis) returns [`FenceBasis::Clock`].
 ///
 /// Tokens of different keys can't be compared, and there are gaps between the tokens of one key. A
 /// token is below 2^53, so that JSON, a `BIGINT` and a Redis script represent it exactly.
@@ -159,18 +164,20 @@ impl FromStr for FencingToken {
     }
 }
 
-/// The fencing token of a held lock.
+/// The fencing token of a held lock, and the reason why it is larger than earlier tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fence {
     pub(crate) token: FencingToken,
     pub(crate) basis: FenceBasis,
 }
 
-/// The number of counters on each server. Keys share them, because one counter for each key that
-/// was ever locked would grow without end.
+/// The number of fencing counters on each server. Each key is hashed to one of them, so many keys
+/// share a counter. With one counter for each key that was ever locked, the number of counters
+/// would grow without end.
 pub(crate) const BUCKETS: u64 = 1024;
 
-/// The number of the counter that `key` uses. The key includes the configured prefix.
+/// Returns the index of the fencing counter that `key` uses. `key` must include the configured
+/// prefix.
 pub(crate) fn bucket_of(key: &Key) -> u64 {
     XxHash3_64::oneshot(key.as_bytes()) % BUCKETS
 }
@@ -179,7 +186,8 @@ pub(crate) fn bucket_of(key: &Key) -> u64 {
 mod tests {
     use super::*;
 
-    /// Processes of different versions have to raise the same counter.
+    /// The counters are stored on the servers, so processes of all versions have to use the same
+    /// counter for a key.
     #[test]
     fn the_bucket_of_a_key_never_changes() {
         let bucket = |key: &str| bucket_of(&Key::new(key).unwrap());

@@ -1,23 +1,27 @@
-//! The runtime for the tasks of a lock service: its connections, renewals and timers.
+//! Chooses the runtime for the background tasks of a `Redlock`: its connections, renewals and
+//! timers. This page also lists all threads and tasks of the crate.
 //!
-//! A service on one server usually has one extra thread, the standby. The tasks run on the runtime
-//! that first needs them, or on the thread `redlock` with `own_thread`. *Closing* is
-//! `shutdown`, or the drop of the last `Redlock` and guard.
+//! A `Redlock` with one server usually adds only one thread to the process, the watchdog thread.
+//! The tasks run on the runtime of the caller that first needs them. If `own_thread` is set, they
+//! run on the thread `redlock` instead. Below, *closing* means a call of `shutdown`, or that the
+//! last clone of the `Redlock` and its last guard are dropped.
 //!
 //! # Threads
 //!
-//! - **`redlock-standby`** (`lock/watchdog.rs`) renews leases while the runtime is blocked. The
-//!   first request for a lock starts it. It ends when the last `Redlock` and guard are dropped.
-//! - **`redlock`** (this file) runs the tasks of the core. `Redlock::new` starts it if `own_thread`
-//!   is set. It ends when its last task and handle are dropped.
-//! - **`redlock-cluster`** (`client/primary/cluster/check.rs`) confirms which node owns the hash
-//!   slot. The first connection to a cluster starts it. It ends after 3 s without such a
-//!   connection.
-//! - **`redlock-lookup`** (`client/lookup/mod.rs`) resolves one host name, for a new connection or
-//!   for the check of a connection's name. It ends when the resolver answers, even if its caller
-//!   has given up before.
-//! - **`redlock-release`** (`node/lane/shutdown.rs`) sends the last releases of a lane when the
-//!   lane's runtime ends. It ends with the last reply, or after 250 ms.
+//! - **`redlock-standby`** (`lock/watchdog.rs`) is the watchdog thread, which renews leases while
+//!   the application's runtime is blocked. The first request for a lock starts it. It ends when the
+//!   last `Redlock` and guard are dropped.
+//! - **`redlock`** (this file) runs the background tasks of a `Redlock`. `Redlock::new` starts it
+//!   if `own_thread` is set. It ends when its last task and handle are dropped.
+//! - **`redlock-cluster`** (`client/primary/cluster/check.rs`) confirms which cluster node owns the
+//!   hash slot of the locks. The first connection to a Redis Cluster starts it. It ends once there
+//!   has been no such connection for 3 s.
+//! - **`redlock-lookup`** (`client/lookup/mod.rs`) resolves one host name, for a new connection, or
+//!   to check that the host name still leads to the address of an open connection. It ends when the
+//!   resolver answers, even if its caller has given up before.
+//! - **`redlock-release`** (`node/lane/shutdown.rs`) sends the remaining releases of a lane (the
+//!   queue and the connection to one server) when the runtime of that lane shuts down. It ends with
+//!   the last reply, or after 250 ms.
 //! - **`redlock-report`** (`tasks/reporter.rs`) calls the log subscriber or the metrics recorder
 //!   for one of the threads above. The first event or metric of that thread starts it, and it ends
 //!   with that thread.
@@ -25,22 +29,25 @@
 //! # Tasks
 //!
 //! - **The driver of a lane** (`node/lane/mod.rs`) owns the lane's connection. The first command or
-//!   the opener starts it. It ends at closing, after the last release. If keys of running work are
-//!   still renewed then, it ends when their guards are dropped.
-//! - **The opener** (`lock/context.rs`) reads the states of servers, which also removes expired
-//!   entries, and ends quarantines. In the default mode, `Redlock::new` or the first request starts
-//!   it. It ends at closing.
+//!   the supervisor starts it. It ends at closing, after the last release. If keys are still
+//!   renewed after closing because their work may still run, the driver ends only when their guards
+//!   are dropped.
+//! - **The supervisor** (started in `lock/context.rs`) ends quarantines, and reads the states of
+//!   the servers at intervals. These reads also remove expired eviction-proof copies of locks. In
+//!   the default mode, `Redlock::new` or the first request starts it. It ends at closing.
 //! - **The renewer** (`lock/renewal_schedule.rs`) renews leases, and announces their loss. The
 //!   first lock starts it, and it ends at closing. If its runtime ends before closing, another
 //!   runtime that has locks takes over the renewals.
-//! - **The release of a long list** (`guards.rs`) releases more than 512 guards that were dropped
-//!   together. It ends with the last answer. If its runtime ends before, the rest is released at once.
-//! - **The watcher** (`node/redis/watcher.rs`) receives the notifications of one server. The first
-//!   request that waits for a key on that server starts it. It ends at closing, and closes its
-//!   connection after a minute without waiting requests.
-//! - **The wait for the last releases** (`node/lane/shutdown.rs`) delays the end of the
-//!   application's runtime. With `own_thread`, the first request starts it. It ends at most 250 ms
-//!   after closing, or after that runtime has begun to shut down.
+//! - **The release of a long list** (`guards.rs`) runs when a `Guards` with more than 512 locks is
+//!   dropped, and releases them in chunks. It ends with the last answer. If its runtime shuts down
+//!   earlier, the remaining locks are released all at once.
+//! - **The watcher** (`node/redis/watcher.rs`) receives one server's notifications that a key has
+//!   changed. The first request that waits for a key on that server starts it. It ends at closing,
+//!   and closes its connection after a minute without waiting requests.
+//! - **The wait for the last releases** (`node/lane/shutdown.rs`) delays the shutdown of the
+//!   application's runtime until the last releases are sent. It exists only with `own_thread`, and
+//!   the first request starts it. It ends at most 250 ms after closing, or at most 250 ms after the
+//!   application's runtime has begun to shut down.
 //! - **The read of a file** (`config/server/file.rs`) reads a password or a certificate for a new
 //!   connection, on tokio's blocking pool. It ends when the file is read.
 //! - **The driver of a `SharedConnection`** (`client/shared/mod.rs`) owns the connection of
@@ -58,8 +65,8 @@ use forkguard::Guard as ForkGuard;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Where the tasks of a lock service run: on the runtime of the caller that needs them, or on a
-/// dedicated thread.
+/// Where the background tasks of a `Redlock` run: on the runtime of the caller that needs them, or
+/// on a dedicated thread.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskRuntime {
     pub(crate) own: Option<Arc<OwnThread>>,
@@ -68,11 +75,13 @@ pub(crate) struct TaskRuntime {
     fork_guard: Arc<OnceLock<Option<ForkGuard>>>,
 }
 
-/// A thread with a runtime. It ends when the last task and the last handle are gone.
+/// The thread `redlock` with its runtime, which is used if `own_thread` is set. The thread ends
+/// when this value is dropped, which happens once no task and no handle refers to it.
 #[derive(Debug)]
 pub(crate) struct OwnThread {
     runtime: Handle,
-    /// Whether a task delays the end of the application's runtime until the last releases are sent.
+    /// True while a task exists on the application's runtime that delays the shutdown of that
+    /// runtime until the last releases are sent.
     pub(crate) is_awaited: AtomicBool,
     _ends_on_drop: oneshot::Sender<()>,
 }
@@ -90,9 +99,9 @@ impl TaskRuntime {
         tasks
     }
 
-    /// Whether this process was forked from the one that runs the tasks. The child then lacks their
-    /// threads, and must not use their connections. Comparing process ids would work too, but would
-    /// cost a system call for each lock.
+    /// True if this process was forked from the process that runs the tasks. The child then lacks
+    /// the threads of these tasks, and must not use their connections. Comparing process ids would
+    /// work too, but would cost a system call for each lock.
     pub(crate) fn is_forked(&self) -> bool {
         let fork_guard = self.fork_guard.get().and_then(Option::as_ref);
         fork_guard.is_some_and(|fork_guard| fork_guard.clone().detected_fork())
@@ -134,7 +143,8 @@ impl OwnThread {
     }
 }
 
-/// Runs `work` on a new thread with a runtime. Tasks that it spawns end with it.
+/// Runs `work` on a new thread with its own runtime. When `work` returns, the thread ends, and the
+/// tasks that `work` has spawned are dropped.
 pub(crate) fn run_on_thread<F: Future>(
     name: &str,
     work: impl FnOnce() -> F + Send + 'static,

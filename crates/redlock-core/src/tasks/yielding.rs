@@ -8,8 +8,9 @@ use futures_util::FutureExt;
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 use tokio::task::yield_now;
 
-/// Yields if the task has used up its cooperative budget. Many answers need no I/O, such as those
-/// during an outage, so a loop of calls would otherwise block its thread.
+/// Yields if the task has used up its cooperative budget. Many calls of this library return without
+/// any I/O, for example when they fail at once during an outage. Without this function, a loop of
+/// such calls would never yield, and would block its thread.
 pub(crate) async fn cooperate() {
     // `consume_budget` is polled once instead of being awaited. The caller may run on another
     // executor, whose `block_on` was called inside a tokio task. Tokio never renews the budget

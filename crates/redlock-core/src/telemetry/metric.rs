@@ -1,7 +1,8 @@
 //! The metrics of locks. Each has the name of the lock as the `lock` label.
 //!
-//! Each version of the `metrics` crate has its own recorder, and nothing shows which one the
-//! application has installed. So every value goes to the recorders of both supported versions.
+//! Each version of the `metrics` crate has its own recorder, and the library can't tell for which
+//! version the application has installed one. So every value goes to the recorders of both
+//! supported versions.
 
 use std::sync::OnceLock;
 
@@ -70,13 +71,14 @@ impl Metric {
     /// counters.
     pub(super) fn register(&self, values: &[&'static str], lock: &'static str) {
         for value in values {
-            // These keys are not cached, because each lock would then have to search a longer list
-            // for its own keys.
+            // Don't add these metric keys to the cache. The cache is a linked list that every
+            // update of the metric searches, and most of these keys are rarely used.
             update!(self.new_key(value, lock).key, register_counter, increment(0));
         }
     }
 
-    /// Calls `publish` once for each name of a lock and each recorder.
+    /// Calls `publish`, unless it was already called for the lock name `lock` and the current
+    /// recorder.
     pub(super) fn once_per_recorder(&'static self, lock: &'static str, publish: impl FnOnce()) {
         self.known("", lock).once.call(publish);
     }

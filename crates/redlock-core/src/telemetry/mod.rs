@@ -1,13 +1,14 @@
 //! The events and metrics of locks.
 //!
-//! Events identify a lock by its number in this process, and never contain its key or the random
-//! part of its token. The name of a lock is empty if no name was set.
+//! Events identify a lock by a number that is unique within this process, and never contain its key
+//! or the random part of its token. The name of a lock is empty if no name was set.
 //!
-//! A lock is acquired and released on the caller's thread. Every other event may happen on a thread
-//! of the library, and goes through the [`reporter`].
+//! The events of an acquisition and of a release happen on the caller's thread, so they are logged
+//! directly. Every other event may happen on a thread of the library, and goes through the
+//! [`reporter`].
 //!
-//! Prometheus sees no increase in the first sample of a series. So the counters of incidents are
-//! published with the value 0 before they count anything.
+//! Prometheus sees no increase in the first sample of a series. So the counters of incidents, such
+//! as lost locks, are published with the value 0 before they count anything.
 
 #[cfg(feature = "metrics")]
 mod metric;
@@ -52,7 +53,7 @@ static LOSSES: Metric = Metric::new("redlock_lost_total", "reason");
 /// if they were already published to the current recorder.
 pub(crate) fn register_lock(name: &'static str) {
     HELD.once_per_recorder(name, || {
-        // `acquired` and `contended` are no incidents, but are published too. Otherwise Prometheus
+        // `acquired` and `contended` are not incidents, but are published too. Otherwise Prometheus
         // would miss their first events, and compute too high a share of failures.
         ACQUISITIONS.register(&["acquired", "contended", "unavailable", "expired"], name);
         EXTENSIONS.register(&["unavailable", "lost"], name);
@@ -62,14 +63,16 @@ pub(crate) fn register_lock(name: &'static str) {
 }
 
 tokio::task_local! {
-    /// [`AcquireTelemetry::is_unavailable`] of the acquisition that is being polled. Its future
-    /// can't borrow that field from the [`Watched`] that owns both, and a shared flag would cost
-    /// each lock an allocation.
+    /// A copy of [`AcquireTelemetry::is_unavailable`] for the acquisition that is being polled, so
+    /// that [`note_attempt`] can set it. A task-local is used because the acquisition's future
+    /// can't borrow the field from the [`Watched`] that owns them both, and a flag in an `Arc`
+    /// would cost each lock an allocation.
     static IS_UNAVAILABLE: Cell<bool>;
 }
 
-/// Notes the result of the latest attempt of the acquisition that is being polled. It decides which
-/// outcome is counted if the acquisition is dropped.
+/// Records the result of the latest attempt of the acquisition that is being polled. If the
+/// acquisition is then dropped, it counts as `unavailable` if `error` was `Unavailable`, and as
+/// `cancelled` otherwise.
 pub(crate) fn note_attempt(error: Option<&LockError>) {
     let is_unavailable = error.is_some_and(|error| error.kind() == ErrorKind::Unavailable);
     let _watched_or_not = IS_UNAVAILABLE.try_with(|flag| flag.set(is_unavailable));
@@ -97,7 +100,8 @@ pin_project! {
 /// The number of an acquired lock in this process, and its fencing token.
 pub(crate) type Identity = (u64, Option<FencingToken>);
 
-/// Reports the outcome of the acquisition of a lock with this name.
+/// Wraps the future `acquire`, so that its outcome is logged and counted under the lock name
+/// `name`.
 #[inline]
 pub(crate) fn watched<F, L>(
     name: &'static str,
@@ -142,7 +146,7 @@ struct AcquireTelemetry {
     name: &'static str,
     since: Instant,
     over: bool,
-    /// Whether the latest attempt has failed because too few servers vote.
+    /// True if the latest attempt has failed with `ErrorKind::Unavailable`.
     is_unavailable: bool,
 }
 
@@ -193,7 +197,9 @@ impl AcquireTelemetry {
     /// Reports that the acquisition was dropped, unless it already had an outcome.
     fn cancelled(&self, span: &Span) {
         if !self.over {
-            // Alerts have to see an outage even if each caller gives up before its `wait` is over.
+            // If the latest attempt found the servers unavailable, count that instead of the
+            // cancellation. Alerts have to see an outage even if each caller gives up before its
+            // `wait` is over.
             let outcome = if self.is_unavailable { "unavailable" } else { "cancelled" };
             self.count(outcome);
             let name = shown(self.name);
@@ -262,8 +268,8 @@ impl HoldTelemetry {
         }
     }
 
-    /// Warns of a loss that only the answers to the release have shown. The metrics count that
-    /// release, and no loss.
+    /// Warns that a lock was lost, when the loss was noticed only from the answers to its release.
+    /// The metrics count this case in `redlock_release_total`, and not in `redlock_lost_total`.
     pub(crate) fn gone_at_release(&self, lock: u64, token: &Token) {
         let name = shown(self.name);
         let reason = LostReason::TakenOver;
@@ -334,7 +340,7 @@ impl Drop for Release {
     }
 }
 
-/// Publishes the counters of a server's failed connections.
+/// Publishes the counters of a server's failed connections, with the value 0.
 pub(crate) fn register_server(server: &str) {
     for kind in ["down", "silent", "cut"] {
         add_server_errors(server, kind, 0);
@@ -360,7 +366,8 @@ fn add_server_errors(server: &str, kind: &'static str, errors: u64) {
     let _ = (server, kind, errors);
 }
 
-/// The `name` field of an event. It is left out if the lock has no name.
+/// Returns the `name` field of an event. If the lock has no name, the result is `None`, so that the
+/// field is left out.
 pub(crate) fn shown(name: &'static str) -> Option<&'static str> {
     (!name.is_empty()).then_some(name)
 }

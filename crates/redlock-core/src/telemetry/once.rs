@@ -1,4 +1,4 @@
-//! Notices a new recorder of metrics.
+//! Detects that the application has installed a new metrics recorder.
 
 #[cfg(feature = "metrics")]
 use std::{
@@ -11,15 +11,17 @@ use std::{
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct OncePerRecorder {
-    /// The memory address of the last recorder, for each version of `metrics`. That crate has no
-    /// other way to tell an installed recorder from its placeholder.
+    /// The memory address of the recorder at the last call, for each version of `metrics`. That
+    /// crate offers no other way to tell an installed recorder from the no-op recorder that it uses
+    /// until then.
     #[cfg(feature = "metrics")]
     seen: [AtomicUsize; 2],
 }
 
 impl OncePerRecorder {
-    /// Calls `publish`, unless the recorders are those of the last call or the `metrics` feature is
-    /// off. If several threads call this method at the same time, each of them may call `publish`.
+    /// Calls `publish` on the first call, and whenever a recorder has changed since the last call.
+    /// Does nothing if the `metrics` feature is off. If several threads call this method at the
+    /// same time, each of them may call `publish`.
     #[inline]
     pub fn call(&self, publish: impl FnOnce()) {
         #[cfg(feature = "metrics")]
