@@ -158,7 +158,7 @@ fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
 /// The body of the watchdog thread: runs the watchdog until it is closed, with a new runtime after
 /// each panic. The watchdog's connections end with their runtime.
 fn run(renewer: &Arc<Renewer>) {
-    reporter::detach_this_thread();
+    reporter::queue_reports_of_this_thread();
     let mut is_logged = false;
     while !renewer.watchdog.is_closed.load(Ordering::Acquire) {
         let runtime = match Builder::new_current_thread().enable_all().build() {

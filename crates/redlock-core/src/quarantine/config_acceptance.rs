@@ -35,7 +35,7 @@ enum ConfigAcceptance {
 impl ConfigAcceptance {
     /// True if the server rejects this process, or did so until it lost its data less than
     /// [`HEAD_START`] ago.
-    fn is_outranked(self) -> bool {
+    fn was_recently_rejected(self) -> bool {
         match self {
             Self::Unknown | Self::Accepted => false,
             Self::Refused => true,
@@ -87,8 +87,10 @@ impl ConfigAcceptances {
     /// server of the group has rejected it and no server accepts it.
     pub(crate) fn yields(&self, server: usize) -> bool {
         let acceptances = self.0.lock();
-        let is_refused_here = acceptances.get(server).is_some_and(|own| own.is_outranked());
-        let is_refused_anywhere = acceptances.iter().any(|acceptance| acceptance.is_outranked());
+        let is_refused_here =
+            acceptances.get(server).is_some_and(|own| own.was_recently_rejected());
+        let is_refused_anywhere =
+            acceptances.iter().any(|acceptance| acceptance.was_recently_rejected());
         let is_accepted_anywhere = acceptances.contains(&ConfigAcceptance::Accepted);
         is_refused_here || (is_refused_anywhere && !is_accepted_anywhere)
     }

@@ -30,7 +30,7 @@ use super::{LockRequest, or_closed};
 use crate::clock::Moment;
 use crate::error::LockError;
 use crate::guard::Guard;
-use crate::guards::{Guards, PORTION};
+use crate::guards::{CHUNK_LEN, Guards};
 use crate::key::Key;
 use crate::lease::LeaseState;
 use crate::lock::attempt::AcquireParams;
@@ -139,7 +139,7 @@ impl LockRequest<Vec<Key>> {
         guards: &mut Guards,
     ) -> Result<(), LockError> {
         let mut locked = 0;
-        let mut portion = self.keys_per_portion();
+        let mut portion = self.keys_per_chunk();
         while let Some(key) = keys.get(locked) {
             guards.add(self.acquire_one(key, params, self.left(until)).await?);
             locked += 1;
@@ -171,7 +171,7 @@ impl LockRequest<Vec<Key>> {
         let queue = keys[0].part("of lists");
         let mut turn: Option<Ticket> = None;
         let mut keys = keys.to_vec();
-        let mut portion = self.keys_per_portion();
+        let mut portion = self.keys_per_chunk();
         loop {
             guards.add(self.acquire_one(&keys[0], params, self.left(until)).await?);
             let began = context.now();
@@ -213,7 +213,7 @@ impl LockRequest<Vec<Key>> {
 
     /// Tries to lock `keys` without waiting, and adds the locks before the first busy key to
     /// `guards`. The keys are tried in chunks. The first chunk has `portion` keys, and each further
-    /// chunk is twice as large, up to `keys_per_portion`.
+    /// chunk is twice as large, up to `keys_per_chunk`.
     async fn try_keys(
         &self,
         keys: &[Key],
@@ -229,7 +229,7 @@ impl LockRequest<Vec<Key>> {
                 guards.add(attempt.map_err(|error| Busy { index: locked, error })?);
                 locked += 1;
             }
-            portion = self.keys_per_portion().min(2 * portion);
+            portion = self.keys_per_chunk().min(2 * portion);
         }
         Ok(())
     }
@@ -262,22 +262,22 @@ impl LockRequest<Vec<Key>> {
         self.left(until) == Some(Duration::ZERO)
     }
 
-    /// Returns the largest number of keys in one chunk, so that a chunk involves about `PORTION`
+    /// Returns the largest number of keys in one chunk, so that a chunk involves about `CHUNK_LEN`
     /// Redis keys at most. A key with slots counts once for each slot, because the search for a
     /// free slot may read all of them. For example, a chunk has 512 ordinary locks, but only 51
     /// semaphores with 10 permits.
-    fn keys_per_portion(&self) -> usize {
+    fn keys_per_chunk(&self) -> usize {
         let server_keys = match self.options.sharing {
             Sharing::Exclusive => 1,
             Sharing::Permits(permits) => permits,
             Sharing::Read | Sharing::Write => self.context.config.settings.max_readers + 2,
         };
-        (PORTION / server_keys as usize).max(1)
+        (CHUNK_LEN / server_keys as usize).max(1)
     }
 
     async fn extend_all(&self, guards: &[Guard], ttl: Duration) -> Result<(), LockError> {
         let renewer = &self.context.renewer;
-        for portion in guards.chunks(PORTION) {
+        for portion in guards.chunks(CHUNK_LEN) {
             try_join_all(portion.iter().map(|guard| renewer.extend(&guard.lease().0, ttl))).await?;
         }
         Ok(())

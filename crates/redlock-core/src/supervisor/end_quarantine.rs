@@ -84,7 +84,7 @@ async fn follow_states(
             }
             let quarantines: Vec<_> = reports.iter().map(quarantine_of).collect();
             overdue.check(&group, &quarantines);
-            next_check(&reports, are_settled(&others), Instant::now() + pause)
+            next_check(&reports, others_allow_early_end(&others), Instant::now() + pause)
         };
         tokio::select! {
             () = states.changed() => pause = PAUSE,
@@ -116,7 +116,7 @@ async fn end_due_quarantines(group: &Group, others: &[Weak<Group>]) {
     }
     // Skip quarantines with the number 0. Such a quarantine is not stored on the server, because
     // this process is letting other processes store their configuration there first.
-    let due: Vec<_> = due_now(&reports, are_settled(others))
+    let due: Vec<_> = due_now(&reports, others_allow_early_end(others))
         .into_iter()
         .map(|number| number.filter(|&number| number != 0))
         .collect();
@@ -146,7 +146,7 @@ fn still_reshards(report: &Report) -> bool {
 /// In a group without such a majority, processes with another configuration may still hold locks on
 /// keys that now belong to this group. So the quarantines of fresh servers may end early only if
 /// this function returns true.
-fn are_settled(others: &[Weak<Group>]) -> bool {
+fn others_allow_early_end(others: &[Weak<Group>]) -> bool {
     has_majority(others, |report| match &report.state {
         State::Voting(_) => true,
         State::Quarantined(quarantine) => quarantine.time_left_if_fresh == Some(Duration::ZERO),

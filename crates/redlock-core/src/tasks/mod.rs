@@ -150,7 +150,7 @@ pub(crate) fn run_on_thread<F: Future>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<()> {
     let run = move || {
-        reporter::detach_this_thread();
+        reporter::queue_reports_of_this_thread();
         // Build the runtime on the new thread. Otherwise a failed `spawn` would drop it on the
         // caller's thread, and dropping a runtime in async code panics.
         let runtime = match Builder::new_current_thread().enable_all().build() {

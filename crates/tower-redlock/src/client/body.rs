@@ -61,10 +61,11 @@ where
 /// Makes the framing headers (`Content-Length`, `Transfer-Encoding`) consistent with the body,
 /// whose exact size may be known after buffering. Otherwise hyper could fail to send the response
 /// if a handler forwards it to its own client.
-pub(super) fn settle_framing<B>(response: Response<ResponseBody<B>>) -> Response<ResponseBody<B>> {
+pub(super) fn adjust_framing<B>(response: Response<ResponseBody<B>>) -> Response<ResponseBody<B>> {
     let (mut parts, mut body) = response.into_parts();
     let has_trailers = body.read.iter().any(Frame::is_trailers);
-    let has_coding = framing::settle(&mut parts.headers, body.rest.is_none() && !has_trailers);
+    let has_coding =
+        framing::adjust_headers(&mut parts.headers, body.rest.is_none() && !has_trailers);
     // HTTP/1 can send trailers only with chunked encoding. But if the service has sent a
     // `Content-Length`, keep that header, and don't switch to chunks.
     let needs_chunks = has_trailers && !parts.headers.contains_key(CONTENT_LENGTH);

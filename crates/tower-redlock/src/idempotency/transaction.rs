@@ -148,7 +148,7 @@ impl PendingRecord {
             // The body is in memory, so a plain `Transfer-Encoding: chunked` is removed. The result
             // can be ignored: if the response stays chunked, the layer hides the exact size of this
             // body later.
-            framing::settle(&mut parts.headers, true);
+            framing::adjust_headers(&mut parts.headers, true);
             whole = Some((bytes, HeaderMap::new()));
         }
         let record = self.finished(&parts, whole);

@@ -60,7 +60,7 @@ impl Rejection {
         // Match on the `status` field and not on the `status()` method. The method also returns 500
         // for a lost lock, and a lost lock is logged only as a warning.
         match self.status {
-            _ if self.is_repeatable_failure()
+            _ if self.is_client_triggerable()
                 && !incidents.is_failure_due(self.kind(), self.status) =>
             {
                 log!(debug, self, about, "{detail}");
@@ -93,7 +93,7 @@ impl Rejection {
 
     /// Returns `true` for a 5xx that a client may be able to cause at will, for example by leaving
     /// out the credentials that a key function expects. The log of such failures is rate-limited.
-    fn is_repeatable_failure(&self) -> bool {
+    fn is_client_triggerable(&self) -> bool {
         match self.kind() {
             RejectionKind::BadKey | RejectionKind::BadIdempotencyKey => {
                 self.status.is_server_error()

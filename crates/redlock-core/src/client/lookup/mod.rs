@@ -111,7 +111,7 @@ async fn route_by(name: Name) -> Result<Route, Cause> {
         }
         result = shared::take_recent(&name.host).or(result);
     }
-    if result.as_ref().is_none_or(|result| result.is_missing)
+    if result.as_ref().is_none_or(|result| result.is_unanswered)
         && let Some(addresses) = name.addresses()
     {
         return Ok(Route { addresses, name: Some(name), is_last_known: true });

@@ -70,7 +70,7 @@ pub(super) struct Resolution {
     pub(super) addresses: Result<Vec<SocketAddr>, Cause>,
     /// True if the resolver gave no answer, because it reached no name server. The error in
     /// `addresses` then does not mean that the host name doesn't exist.
-    pub(super) is_missing: bool,
+    pub(super) is_unanswered: bool,
 }
 
 /// Returns the latest lookup of a name if it is still running, or began less than `max_age` ago.
@@ -127,14 +127,14 @@ fn with<T>(name: &str, visit: impl FnOnce(&mut Host) -> T) -> Option<T> {
 
 impl Host {
     fn keep(&mut self, resolution: Resolution, began: Moment) {
-        if !resolution.is_missing {
+        if !resolution.is_unanswered {
             self.addresses = resolution.addresses.clone().unwrap_or_default();
         }
         let since = system_now();
         // The result of a slow lookup is saved for the next connection. The exception is a lookup
         // that reached no name server while a last known address exists: instead of that failure,
         // the next connection should use the known address and begin a new lookup.
-        let is_news = !resolution.is_missing || self.addresses.is_empty();
+        let is_news = !resolution.is_unanswered || self.addresses.is_empty();
         let is_late = is_news && since.since(began) >= KNOWN_NAME_WAIT;
         self.result = Some(Kept { resolution, since, is_late });
     }
@@ -146,10 +146,10 @@ impl Lookup {
         let began = system_now();
         thread::Builder::new().name("redlock-lookup".into()).spawn(move || {
             let addresses = resolve(&name);
-            let is_missing = addresses.as_ref().is_err_and(is_no_answer);
-            let kind = if is_missing { CauseKind::SlowResolver } else { CauseKind::UnknownHost };
+            let is_unanswered = addresses.as_ref().is_err_and(is_no_answer);
+            let kind = if is_unanswered { CauseKind::SlowResolver } else { CauseKind::UnknownHost };
             let addresses = addresses.map_err(|error| Cause::new(kind, error.to_string()));
-            let resolution = Resolution { addresses, is_missing };
+            let resolution = Resolution { addresses, is_unanswered };
             with(&name, |host| host.keep(resolution.clone(), began));
             ended.send_replace(Some(resolution));
         })?;
@@ -173,7 +173,7 @@ impl Lookup {
         let ended = timeout(max_wait, self.result.wait_for(Option::is_some)).await.ok()?;
         ended.ok().and_then(|result| result.clone()).or_else(|| {
             let failed = Cause::other("the lookup of its host name failed");
-            Some(Resolution { addresses: Err(failed), is_missing: true })
+            Some(Resolution { addresses: Err(failed), is_unanswered: true })
         })
     }
 }

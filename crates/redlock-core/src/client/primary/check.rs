@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 use crate::cause::{Cause, CauseKind};
 use crate::clock::{Moment, system_now};
-use crate::config::LEAVING_TIME;
+use crate::config::OLD_PRIMARY_GRACE;
 
 /// The interval at which the [`Source`] is asked who the primary is. A confirmation lasts for
-/// [`LEAVING_TIME`] (3 s), so one unanswered query does not end a connection.
+/// [`OLD_PRIMARY_GRACE`] (3 s), so one unanswered query does not end a connection.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a DNS lookup confirms that a host name still resolves to the connected server, counted
@@ -111,7 +111,7 @@ impl PrimaryCheck {
     /// Call this after reading a reply, not before. If the check came first, the process could be
     /// suspended after it, and then accept a reply that the server sent after a failover.
     ///
-    /// With Sentinels or a cluster, this fails once the last confirmation is [`LEAVING_TIME`] old.
+    /// With Sentinels or a cluster, this fails once the last confirmation is [`OLD_PRIMARY_GRACE`] old.
     /// With a host name, it returns `Pending` from [`LOOKUP_LIFETIME`] on until the next lookup,
     /// because an outage of the resolver must not end connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
@@ -124,10 +124,10 @@ impl PrimaryCheck {
         match &self.source {
             // `watching` wakes the task when its next lookup is complete.
             Source::HostName(_) if age > LOOKUP_LIFETIME => Poll::Pending,
-            source if age >= LEAVING_TIME => Poll::Ready(Err(Cause::new(
+            source if age >= OLD_PRIMARY_GRACE => Poll::Ready(Err(Cause::new(
                 CauseKind::NotPrimary,
                 format!(
-                    "no majority of {source} has confirmed its address for {LEAVING_TIME:?}, \
+                    "no majority of {source} has confirmed its address for {OLD_PRIMARY_GRACE:?}, \
                      and it may not be the primary any more"
                 ),
             ))),

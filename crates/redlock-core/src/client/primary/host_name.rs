@@ -59,7 +59,7 @@ impl Peer {
         loop {
             let mut begun = system_now();
             if let Some((sent_at, addresses)) = refresh(&name, INTERVAL).await {
-                if !self.is_behind(&addresses).await {
+                if !self.is_reached_at(&addresses).await {
                     return self.leave(&addresses);
                 }
                 if begun.since(sent_at) < INTERVAL {
@@ -78,7 +78,7 @@ impl Peer {
     /// answer lists only unknown addresses, the servers there are asked for their run ids. The
     /// result is then `true` only if the connected server and at least one of them answer, all with
     /// the same run id.
-    async fn is_behind(&mut self, addresses: &[IpAddr]) -> bool {
+    async fn is_reached_at(&mut self, addresses: &[IpAddr]) -> bool {
         let is_known =
             |address: &IpAddr| *address == self.address || self.other_addresses.contains(address);
         if addresses.is_empty() || addresses.iter().any(is_known) {

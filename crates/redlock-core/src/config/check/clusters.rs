@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn the_quarantine_of_a_cluster_is_longer() {
-        // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
+        // `max_ttl` (30 s) and `OLD_PRIMARY_GRACE` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(one().build().unwrap().quarantine().as_millis(), 33_332);
     }
 }

@@ -451,7 +451,7 @@ pub(super) mod tests {
             .key_prefix("")
             .build()
             .unwrap();
-        // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
+        // `max_ttl` (30 s) and `OLD_PRIMARY_GRACE` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(config.quarantine(), millis(33_332));
         assert_eq!(one().build().unwrap().quarantine(), millis(30_302));
     }

@@ -12,9 +12,9 @@ const SENTINEL_PORT: u16 = 26379;
 /// (or of a Redis Cluster's primaries) last confirmed that primary's address.
 ///
 /// After a failover, the quarantine of the new primary begins when the first process uses it. Other
-/// processes may keep acquiring locks on the previous primary for up to `LEAVING_TIME`, so
+/// processes may keep acquiring locks on the previous primary for up to `OLD_PRIMARY_GRACE`, so
 /// `Config::quarantine` is longer by that time.
-pub(crate) const LEAVING_TIME: Duration = Duration::from_secs(3);
+pub(crate) const OLD_PRIMARY_GRACE: Duration = Duration::from_secs(3);
 
 const NAME_FIX: &str = "it is not the name of a primary: write the name that follows `sentinel monitor` in the \
                         configuration of the Sentinels, such as mymaster";

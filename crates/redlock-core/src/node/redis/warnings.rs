@@ -35,7 +35,7 @@ pub(super) fn is_probed(server: &CheckedServer, config: &Config) -> bool {
 /// Returns a warning if the server has a replica, and its address may stay with the old primary
 /// after a failover. A pool gets no warning if it is probed. Its address is unknown, and is assumed
 /// to follow the primary as a host name does.
-pub(super) fn cut_off_primary(
+pub(super) fn split_brain_warning(
     server: &CheckedServer,
     is_probed: bool,
     connection: &PrimaryConnection,

@@ -195,7 +195,7 @@ impl<'r> Job<'r> {
         let wait = self.request.options.wait.filter(|wait| !wait.is_zero() && !self.is_scheduled());
         match (decided, wait) {
             (Err(error), Some(wait)) if error.is_contended() => match self.attempt(wait).await? {
-                Err(error) if error.has_unread_holder() => self.decide(left).await,
+                Err(error) if error.has_unidentified_holder() => self.decide(left).await,
                 result => Ok(result),
             },
             (decided, _) => Ok(decided),
@@ -225,7 +225,7 @@ impl<'r> Job<'r> {
             }
             let overtime = began.elapsed().checked_sub(RETRY_PERIOD);
             let is_final = match error.kind() {
-                _ if error.has_unread_holder() => overtime >= Some(*left),
+                _ if error.has_unidentified_holder() => overtime >= Some(*left),
                 _ if overtime.is_some() => true,
                 // A denial that names a holder is final only the second time. The first one may be
                 // misleading: if machines with the same label have each locked the key on one

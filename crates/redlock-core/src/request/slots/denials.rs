@@ -89,7 +89,7 @@ pub(super) struct Denials {
     /// of the servers.
     split: Split,
     /// True if the holder of a slot is unknown, because servers did not answer the read in time.
-    has_unread_holder: bool,
+    has_unidentified_holder: bool,
     /// The last error other than contention, such as an outage.
     failure: Option<LockError>,
     /// True if `failure` concerns all slots, so that trying another slot is pointless.
@@ -102,7 +102,7 @@ pub(super) struct Denials {
 impl Denials {
     pub(super) fn add(&mut self, error: LockError, groups: usize) {
         if error.is_contended() {
-            self.has_unread_holder |= error.has_unread_holder();
+            self.has_unidentified_holder |= error.has_unidentified_holder();
             self.add_held(error.servers(), error.retry_after());
         } else {
             self.is_outage = groups == 1 && !error.servers().iter().any(|one| one.is_occupied());
@@ -137,7 +137,7 @@ impl Denials {
             _ => {
                 let first = self.held.iter().copied().flatten().min();
                 LockError::slots_held(self.held.len(), slots.count as usize, first)
-                    .with_unread_holder(self.has_unread_holder && first.is_none())
+                    .with_unidentified_holder(self.has_unidentified_holder && first.is_none())
                     .with_split((!self.has_holder).then_some(self.split))
             }
         }

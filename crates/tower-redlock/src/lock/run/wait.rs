@@ -22,7 +22,7 @@ use crate::rejection::Rejection;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::lock) enum Wait {
     /// The readiness of the inner service, for example a free permit of a concurrency limit.
-    Place,
+    ServiceReady,
     /// The lock of a layer or of a `Locked` argument. The duration is the layer's `wait` setting.
     Lock(Duration),
     /// The first lock that the handler takes itself. The handler may have done work before.
@@ -35,7 +35,7 @@ impl Wait {
     /// rest of it, and might be cancelled halfway.
     fn ends_with_client(self) -> bool {
         match self {
-            Self::Place => true,
+            Self::ServiceReady => true,
             Self::Lock(wait) => !wait.is_zero(),
             Self::LockOfHandler => false,
         }
@@ -87,7 +87,7 @@ pub(in crate::lock) async fn outside_of_limits<T>(
         () = client_disconnects(request), if wait.ends_with_client() => Rejection::closing(),
         () = end_of(may_wait) => Rejection::waited_too_long(),
     };
-    Err(request.reject_lost(rejection))
+    Err(request.reject_with_held_keys(rejection))
 }
 
 /// Resolves once the client has disconnected and a layer has moved the request to its own task.
@@ -127,7 +127,7 @@ pub(in crate::lock) fn until_ready<'a>(
         // Even with `Lost::Continue`, a handler never begins without its lock.
         let reason = owner.request().held().lost();
         match reason {
-            Some(reason) => Err(owner.request().reject_lost(lost(reason))),
+            Some(reason) => Err(owner.request().reject_with_held_keys(lost(reason))),
             None => Ok(()),
         }
     })
@@ -142,9 +142,9 @@ async fn end_of_wait(owner: &ScopeOwner) -> Result<Infallible, Rejection> {
             () = server_stops(request) => Rejection::closing(),
             _ = request.settings.state.registry.shutdown.closing.wait() => Rejection::closing(),
         };
-        Err(request.reject_lost(rejection))
+        Err(request.reject_with_held_keys(rejection))
     });
-    outside_of_limits(request, Wait::Place, refused).await
+    outside_of_limits(request, Wait::ServiceReady, refused).await
 }
 
 async fn server_stops(request: &RequestState) {

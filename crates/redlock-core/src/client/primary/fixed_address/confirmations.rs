@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::client::server_info::ServerInfo;
 use crate::clock::Moment;
-use crate::config::LEAVING_TIME;
+use crate::config::OLD_PRIMARY_GRACE;
 
 /// How long a confirmation lets votes count. A previous primary can thus grant locks for this long
 /// after a failover, so the quarantine of a promoted replica is longer by the same time.
-pub(super) const MAX_CONFIRMATION_AGE: Duration = LEAVING_TIME;
+pub(super) const MAX_CONFIRMATION_AGE: Duration = OLD_PRIMARY_GRACE;
 
 /// How much longer a replica may have been silent than its `lag` in `INFO` says. Redis computes the
 /// lag from timestamps in whole seconds, so `lag=0` can mean almost a second.
@@ -86,7 +86,7 @@ impl Confirmations {
 
     /// Returns `true` if the votes that the server has cast up to `now` count: either it can't fail
     /// over, or its latest confirmation is younger than [`MAX_CONFIRMATION_AGE`].
-    pub(super) fn hold_at(&self, now: Moment) -> bool {
+    pub(super) fn is_confirmed_at(&self, now: Moment) -> bool {
         !self.can_fail_over || now.since(self.probed_at.max(self.heard_at)) < MAX_CONFIRMATION_AGE
     }
 
@@ -96,7 +96,7 @@ impl Confirmations {
     ///
     /// Returns `false` if no replica is known. A replica may have attached and been promoted
     /// between two reads, and the section `replication` alone would not list it.
-    pub(super) fn hold_with(&self, info: &ServerInfo) -> bool {
+    pub(super) fn is_confirmed_by(&self, info: &ServerInfo) -> bool {
         let silence = self.silence_of(&info.lags_of_replicas());
         self.knows_a_replica() && silence.is_some_and(|silence| silence <= MAX_CONFIRMATION_AGE)
     }
@@ -205,8 +205,8 @@ mod tests {
         confirmations.probed(at(10));
         confirmations.probed(at(5));
 
-        assert!(confirmations.hold_at(at(12)));
-        assert!(!confirmations.hold_at(at(13)));
+        assert!(confirmations.is_confirmed_at(at(12)));
+        assert!(!confirmations.is_confirmed_at(at(13)));
     }
 
     #[test]
@@ -218,12 +218,12 @@ mod tests {
             let confirmations = after(&[FIRST, &slowest]);
 
             assert_eq!(
-                (0..9).find(|second| !confirmations.hold_at(at(*second))),
+                (0..9).find(|second| !confirmations.is_confirmed_at(at(*second))),
                 Some(ends),
                 "{lag}"
             );
             assert_eq!(
-                confirmations.hold_with(&info(&[FIRST, &slowest])),
+                confirmations.is_confirmed_by(&info(&[FIRST, &slowest])),
                 confirms_its_batch,
                 "{lag}"
             );
@@ -234,7 +234,7 @@ mod tests {
     fn a_replica_is_missing_until_as_many_are_online_as_before() {
         let syncing = SECOND.replace("online", "wait_bgsave");
         let backup = SECOND.replace("port=1", "port=0");
-        for (lines, is_missing) in [
+        for (lines, is_unanswered) in [
             (&[FIRST, SECOND][..], false),
             (&[FIRST], true),
             (&[FIRST, &syncing], true),
@@ -246,9 +246,9 @@ mod tests {
             let mut confirmations = after(&[FIRST, SECOND]);
             confirmations.update(&info(lines), at(9));
 
-            assert_eq!(confirmations.hold_at(at(9)), !is_missing, "{lines:?}");
-            assert_eq!(confirmations.hold_with(&info(lines)), !is_missing, "{lines:?}");
-            assert_eq!(confirmations.misses_a_replica(), is_missing, "{lines:?}");
+            assert_eq!(confirmations.is_confirmed_at(at(9)), !is_unanswered, "{lines:?}");
+            assert_eq!(confirmations.is_confirmed_by(&info(lines)), !is_unanswered, "{lines:?}");
+            assert_eq!(confirmations.misses_a_replica(), is_unanswered, "{lines:?}");
         }
     }
 
@@ -265,7 +265,7 @@ mod tests {
         confirmations.probed(at(9_001));
         confirmations.update(&info(&[BACKLOG]), at(9_001));
         confirmations.update(&gone, at(9_100));
-        assert!(confirmations.hold_at(at(9_100)));
+        assert!(confirmations.is_confirmed_at(at(9_100)));
 
         confirmations.update(&info(&[BACKLOG, "cmdstat_psync:calls=2,usec=9"]), at(9_200));
         assert!(confirmations.misses_a_replica());
@@ -289,15 +289,15 @@ mod tests {
     #[test]
     fn a_server_needs_no_proof_while_it_shows_no_replication() {
         let mut confirmations = after(&["master_replid:a"]);
-        assert!(confirmations.hold_at(at(99)));
+        assert!(confirmations.is_confirmed_at(at(99)));
         assert!(!confirmations.is_news("a"));
         assert!(confirmations.is_news("b"));
 
         confirmations.suspect_a_replica();
-        assert!(!confirmations.hold_at(at(99)));
-        assert!(!confirmations.hold_with(&info(&[BACKLOG])));
+        assert!(!confirmations.is_confirmed_at(at(99)));
+        assert!(!confirmations.is_confirmed_by(&info(&[BACKLOG])));
 
         confirmations.update(&info(&["master_replid:c"]), at(99));
-        assert!(confirmations.hold_at(at(999)));
+        assert!(confirmations.is_confirmed_at(at(999)));
     }
 }

@@ -13,7 +13,8 @@ use crate::config::{CheckPolicy, Config, Safety, ServerCheck};
 use crate::key::Key;
 use crate::node::redis::votes::decode_time;
 use crate::node::redis::warnings::{
-    cut_off_primary, is_probed, little_time_for_dns, missing_replica, relies_on_dns, skipped_checks,
+    is_probed, little_time_for_dns, missing_replica, relies_on_dns, skipped_checks,
+    split_brain_warning,
 };
 use crate::quarantine::memory_use::{MemoryUse, Policy};
 use crate::quarantine::report::Reason;
@@ -143,7 +144,7 @@ impl KeyReader {
             let is_probed = is_probed(&server, config);
             let missing = missing_replica(is_probed, &info);
             facts.warnings.extend(missing.map(|text| ("missing replica", text.into())));
-            let cut_off = cut_off_primary(&server, is_probed, connection, &info);
+            let cut_off = split_brain_warning(&server, is_probed, connection, &info);
             facts.warnings.extend(cut_off.map(|text| ("cut-off primary", text.into())));
             if relies_on_dns(connection, &info) {
                 let dns = little_time_for_dns(config);

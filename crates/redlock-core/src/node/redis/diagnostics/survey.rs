@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::key_reader::{KeyReader, unexpected};
 use crate::client::PrimaryConnection;
 use crate::client::lookup::route;
-use crate::client::probe::Probes;
+use crate::client::probe::RunIdCollector;
 use crate::client::resp::Frame;
 use crate::config::Config;
 use crate::key::Key;
@@ -85,7 +85,7 @@ impl KeyReader {
             return false;
         }
         let Ok(login) = self.server.login().await else { return false };
-        let probes = Probes::default();
+        let probes = RunIdCollector::default();
         // The probes run one after the other, because the server may have few connections to spare.
         let probing = async {
             for _ in 0..PROBES {

@@ -152,7 +152,10 @@ impl Keyspace {
     pub(super) fn run<'a>(&'a self, call: &'a Call<'_>) -> SyncFuture<'a, Result<Reply, Failure>> {
         // Boxing also keeps this large future from increasing the size of each request's future.
         Box::pin(async {
-            let reply = self.check_and_evaluate(call).await.inspect_err(|_| self.distrust())?;
+            let reply = self
+                .check_and_evaluate(call)
+                .await
+                .inspect_err(|_| self.forget_settings_check())?;
             if !self.is_inspected.swap(true, Ordering::Relaxed) && self.inspect().await.is_err() {
                 self.is_inspected.store(false, Ordering::Relaxed);
             }
@@ -183,11 +186,11 @@ impl Keyspace {
         let key = self.keys.entry(id);
         let command = Command::new([b"HGETALL", key.as_bytes()].into_iter());
         let answer = self.connection.call_on(None, &command).await;
-        answer.inspect_err(|_| self.distrust()).ok()?.map(|(_, reply)| reply)
+        answer.inspect_err(|_| self.forget_settings_check()).ok()?.map(|(_, reply)| reply)
     }
 
     /// Forgets the last successful check of the server's settings, so that the check is repeated.
-    fn distrust(&self) {
+    fn forget_settings_check(&self) {
         *self.passed.lock() = None;
     }
 

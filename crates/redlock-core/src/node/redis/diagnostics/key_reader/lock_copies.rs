@@ -28,7 +28,7 @@ pub(super) struct LockCopy {
 /// They do while the server record has an eviction notice, which tells all processes to write
 /// copies. A quarantine may have removed that notice while locks were held. So the copies also
 /// count during a quarantine, until the quarantine script's `sweep` has removed all of them.
-pub(super) async fn copies_count(
+pub(super) async fn copies_are_locks(
     connection: &mut PrimaryConnection,
     record: &Key,
 ) -> Result<bool, Cause> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use self::lock_copies::{LockCopy, copies_count, field_of};
+use self::lock_copies::{LockCopy, copies_are_locks, field_of};
 use crate::cause::Cause;
 use crate::client::primary::cluster::ClusterFacts;
 use crate::client::resp::Frame;
@@ -259,7 +259,8 @@ impl KeyReader {
                     check_reader(connection, server, config).await?;
                     let record = Key::internal(config.key_prefix(), "node");
                     let is_guarded = config.settings.safety == Safety::Guarded;
-                    Ok((is_guarded && copies_count(connection, &record).await?).then_some(record))
+                    Ok((is_guarded && copies_are_locks(connection, &record).await?)
+                        .then_some(record))
                 };
                 reader.record_with_copies = reader.call(check).await?;
                 Ok(reader)

@@ -23,7 +23,7 @@ pub(super) const SLOW_PERIOD: Duration = Duration::from_secs(10);
 
 /// One server's handle to the shared record of which servers in its group are down or slow.
 #[derive(Clone, Debug)]
-pub(crate) struct Promptness {
+pub(crate) struct Responsiveness {
     group: Arc<[Mutex<Trouble>]>,
     states: Arc<States>,
     server: usize,
@@ -36,7 +36,7 @@ struct Trouble {
     slow_until: Option<Instant>,
 }
 
-impl Promptness {
+impl Responsiveness {
     /// Returns a value for each of the `servers` of a group, in their order.
     pub(crate) fn of_group(servers: usize, states: &Arc<States>) -> Vec<Self> {
         let group: Arc<[_]> = (0..servers).map(|_| Mutex::default()).collect();
@@ -61,11 +61,12 @@ impl Promptness {
     /// do not form a majority.
     pub(super) fn is_needed(&self) -> bool {
         let others = (0..self.group.len()).filter(|server| *server != self.server);
-        let prompt_voters = others.filter(|server| self.is_prompt(*server) && self.votes(*server));
+        let prompt_voters =
+            others.filter(|server| self.is_responsive(*server) && self.votes(*server));
         prompt_voters.count() <= self.group.len() / 2
     }
 
-    fn is_prompt(&self, server: usize) -> bool {
+    fn is_responsive(&self, server: usize) -> bool {
         let Some(trouble) = self.group.get(server) else { return false };
         let Trouble { is_down, slow_until } = *trouble.lock();
         !is_down && slow_until.is_none_or(|until| until <= Instant::now())
