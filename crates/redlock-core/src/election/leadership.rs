@@ -22,7 +22,8 @@ pub enum Role {
     Leading,
     /// Another candidate leads, or there is no leader.
     Following {
-        /// The [label](Election::label) of the leader. `None` while there is no leader.
+        /// The [label](Election::label) of the leader. `None` while there is no leader, or if
+        /// another library holds the key.
         leader: Option<Arc<str>>,
     },
     /// The leader is unknown, because no majority of the servers votes.

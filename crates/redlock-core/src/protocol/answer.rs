@@ -147,7 +147,8 @@ pub(crate) struct Vote {
     pub(crate) counter: Option<Counter>,
     /// The kind of the error, if `answer` is `Refused` or `Failed`.
     pub(crate) cause: Option<CauseKind>,
-    /// True if the command read the key, and found the token of the writer of a read-write lock.
+    /// True if the command read the key, and found a token with the writer mark. A writer of a
+    /// read-write lock sets that mark if it waits for readers.
     pub(crate) is_writer: bool,
 }
 

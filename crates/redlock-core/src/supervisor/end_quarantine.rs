@@ -1,5 +1,5 @@
-//! The *supervisor*: one task for each group, which ends the quarantines of the group's servers. It
-//! does so even while nobody requests a lock.
+//! The *supervisor*: one future for each group, which ends the quarantines of the group's servers.
+//! It does so even while nobody requests a lock.
 //!
 //! A server in [`Quarantine`] may have forgotten locks and fencing counters. It can safely vote
 //! again when all of these conditions hold:

@@ -9,7 +9,7 @@
 //!    server's state notices the loss ([`poll`]).
 //! 2. **The server is in quarantine.** It grants no lock until all locks that it may have forgotten
 //!    have expired ([`quarantine::report`]).
-//! 3. **The quarantine ends.** Each process runs one *supervisor* task for each group, which ends
+//! 3. **The quarantine ends.** Each process runs one *supervisor* for each group, which ends
 //!    quarantines ([`end_quarantine`]). The supervisor chooses the value at which the server's
 //!    fencing counters restart ([`quarantine_end`]), and which configurations the server accepts
 //!    during a resharding ([`stage`]). If the supervisor can't end a quarantine, it logs a warning

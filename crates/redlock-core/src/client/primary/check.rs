@@ -112,8 +112,9 @@ impl PrimaryCheck {
     /// suspended after it, and then accept a reply that the server sent after a failover.
     ///
     /// With Sentinels or a cluster, this fails once the last confirmation is [`OLD_PRIMARY_GRACE`] old.
-    /// With a host name, it returns `Pending` from [`LOOKUP_LIFETIME`] on until the next lookup,
-    /// because an outage of the resolver must not end connections.
+    /// If the last lookup of a host name is older than [`LOOKUP_LIFETIME`], this returns `Pending`
+    /// until the next lookup has finished, because an outage of the resolver must not end
+    /// connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
         if let Poll::Ready(moved) = watching.as_mut().poll(cx) {

@@ -157,8 +157,8 @@ impl<C: Connector> Lane<C> {
         Connected { link: caught_up.link, round_trip: None, answered_at: caught_up.answered_at }
     }
 
-    /// Returns the delay that keeps the watchdog thread from connecting while this lane tries to
-    /// connect. Returns `None` if this is the watchdog's own lane.
+    /// Returns the shared state that keeps the watchdog thread from connecting while this lane
+    /// tries to connect. Returns `None` if this is the watchdog's own lane.
     fn delay_for_watchdog(&self) -> Option<&WatchdogDelay> {
         if self.is_watchdog {
             return None;

@@ -19,7 +19,7 @@ use crate::telemetry::server_error;
 /// The task of a lane. It owns the connection.
 pub(crate) struct Driver<C: Connector> {
     lane: Arc<Lane<C>>,
-    /// The id by which the mailbox tells this driver from its predecessors and successors.
+    /// Lets the mailbox distinguish this driver from earlier and later drivers of the lane.
     pub(crate) driver_id: u64,
     /// The number of connection failures since the server last answered a batch.
     failures: u32,

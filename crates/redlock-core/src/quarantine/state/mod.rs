@@ -81,11 +81,11 @@ pub(crate) struct Incarnation {
     /// The start value of the fencing counters if it was taken from the servers' clocks, because a
     /// majority was new or had lost its counters. Otherwise 0.
     pub(crate) floor: u64,
-    /// The longest lock lifetime that any process has announced to the server. A server that loses
-    /// locks must grant no new ones until the lost ones have expired. So if the server still has
-    /// this value, as after a restart from a snapshot, its quarantine lasts at least this long. The
-    /// server ignores the value once `lifetime_remembered_for` has passed, unless it is announced
-    /// again.
+    /// The longest time for which a lock can live (`max_ttl` plus safety margins), among all
+    /// processes that have reported theirs to the server. A server that loses locks must grant no
+    /// new ones until the lost ones have expired. So if the server still has this value, as after a
+    /// restart from a snapshot, its quarantine lasts at least this long. The server ignores the
+    /// value once `lifetime_remembered_for` has passed, unless it is announced again.
     pub(crate) longest_lifetime_ms: u64,
     /// For how long after this report the server remembers `longest_lifetime_ms`. Processes
     /// announce it again before then.

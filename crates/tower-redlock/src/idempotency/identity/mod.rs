@@ -2,8 +2,8 @@
 //!
 //! Two hashes are computed from a request. The *record id* covers the service name, the caller, the
 //! method, the path and the idempotency key, and selects the entry in the store. The *request
-//! fingerprint* also covers the payload, and shows whether a request with the same id is a retry,
-//! or reuses the key for something else.
+//! fingerprint* covers the payload, and shows whether a request with the same id is a retry, or
+//! reuses the key for something else.
 
 pub(super) mod caller;
 mod fingerprint;

@@ -41,8 +41,8 @@ const FIRST_LIMIT: usize = 16;
 /// The maximum number of waiting requests. The only purpose of this limit is to bound the memory.
 const MAX_WAITING: usize = 100_000;
 
-/// While the bodies of all waiting requests exceed this many bytes, only requests with at most
-/// [`SMALL_BODY`] may join the queue.
+/// While the bodies of all waiting requests together exceed this many bytes, only requests with a
+/// body of at most [`SMALL_BODY`] may join the queue.
 const MAX_WAITING_BYTES: usize = 256 << 20;
 
 /// A body of up to this size is exempt from [`MAX_WAITING_BYTES`], so that large uploads can't keep

@@ -151,8 +151,8 @@ impl Dataset {
         self.spoil_history();
     }
 
-    /// Simulates a command that shows in the server's statistics, so that the server can no longer
-    /// prove that it has granted no lock since its start.
+    /// Simulates `PSYNC` or `SCRIPT FLUSH`, after which the server can no longer prove that it has
+    /// granted no lock since its start.
     pub(crate) fn spoil_history(&mut self) {
         self.process.started = None;
     }

@@ -64,7 +64,7 @@ pub struct KeyReader {
 impl KeyReader {
     /// Connects to all servers of the configuration. Returns a list for each group of servers, with
     /// a reader or an error for each server, in the order of the configuration. During a
-    /// resharding, the groups that only the previous configuration has come last.
+    /// resharding, groups that exist only in the previous configuration are listed last.
     ///
     /// # Cancel safety
     ///
