@@ -1,15 +1,15 @@
 //! A model of a single server that lost its data, and proves that the loss is older than any lock.
 //!
-//! A process loads a script, the *mark*, before its first vote. The mark is in the memory of the
-//! server, and a loss of data does not remove it. If it is missing, the server has granted no lock
-//! since its start, and all forgotten locks ended before that. The server then votes at once,
+//! A process loads a script, the *canary*, before its first vote. The canary is in the memory of
+//! the server, and a loss of data does not remove it. If it is missing, the server has granted no
+//! lock since its start, and all forgotten locks ended before that. The server then votes at once,
 //! because it has run for longer than any lock lasts. The command statistics show whether the
 //! scripts were deleted.
 //!
 //! A process takes these steps, and may begin again before each of them. It reads the state of the
-//! server, which then has a record with a number. It probes the mark, and loads it. It dates the
+//! server, which then has a record with a number. It probes the canary, and loads it. It dates the
 //! loss, which has no effect on a record with another number, after a deletion of the scripts, or
-//! if the mark was there. It opens a server whose loss is dated. It votes.
+//! if the canary was there. It opens a server whose loss is dated. It votes.
 //!
 //! All locks last longer than the run, so a quarantine has no end here.
 
@@ -58,7 +58,7 @@ struct Process {
     taken: usize,
     /// The number of the record that it has read.
     number: u8,
-    /// The mark was missing.
+    /// The canary was missing.
     lacks_canary: bool,
     /// The statistics counted a deletion of scripts when the process read the state.
     has_seen_deletion: bool,
@@ -91,11 +91,11 @@ pub enum Step {
 pub enum Handshake {
     /// Reads the state of the server, and writes a record if there is none.
     State,
-    /// Looks for the mark.
+    /// Looks for the canary.
     Probe,
     /// Dates the loss.
     Date,
-    /// Loads the mark.
+    /// Loads the canary.
     Load,
     /// Opens the server.
     EndQuarantine,

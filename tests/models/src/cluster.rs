@@ -71,7 +71,7 @@ pub struct State {
 struct Node {
     /// It takes itself for the owner, and accepts writes.
     serves: bool,
-    /// It has the mark that processes leave before they lock a key.
+    /// It has the canary that processes leave before they lock a key.
     has_canary: bool,
     /// The rest of the life of the key.
     key: u8,

@@ -4,9 +4,9 @@
 //! about the locks of another server that had its address before. So the date of a server counts
 //! only if every server of the group has one: then no lock of the group is left.
 //!
-//! An *opener*, which is any connected process, notes the numbers of the quarantines that it wants
-//! to end. Then it reads the servers one by one, at any moment. Its commands to open them arrive at
-//! any later moment, or never.
+//! An *supervisor*, which is any connected process, notes the numbers of the quarantines that it
+//! wants to end. Then it reads the servers one by one, at any moment. Its commands to open them
+//! arrive at any later moment, or never.
 //!
 //! One server loses its data, or its address leads to another one that was never used. The address
 //! does not change in the moment in which a single server of the group has opened. An attempt could
@@ -20,7 +20,7 @@ use super::clients::{QUORUM, SERVERS};
 use super::mutant::Mutant;
 use super::search::Protocol;
 
-/// The openers, and the attempts to lock the key.
+/// The supervisors, and the attempts to lock the key.
 const SUPERVISORS: usize = 2;
 const ATTEMPTS: usize = 2;
 
@@ -38,7 +38,8 @@ pub struct State {
     has_lost: bool,
 }
 
-/// The server that an address leads to, and the relation of openers and attempts to that address.
+/// The server that an address leads to, and the relation of supervisors and attempts to that
+/// address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Server {
     /// Counts the quarantines.
@@ -74,30 +75,30 @@ pub enum Step {
         /// The server.
         server: usize,
     },
-    /// An opener notes the number of a quarantine.
+    /// A supervisor notes the number of a quarantine.
     Note {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
-    /// An opener reads whether a server is in quarantine with a date.
+    /// A supervisor reads whether a server is in quarantine with a date.
     Read {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
-    /// The command of an opener ends a quarantine.
+    /// The command of a supervisor ends a quarantine.
     EndQuarantine {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
-    /// An opener begins again.
+    /// A supervisor begins again.
     Restart {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
     },
     /// A server sets the key.
@@ -182,7 +183,7 @@ impl Protocol for Dates {
         state
     }
 
-    /// An opener that has read a server without a date opens nothing.
+    /// A supervisor that has read a server without a date opens nothing.
     fn tidy(&self, mut state: State) -> State {
         for supervisor in 0..SUPERVISORS {
             let mut seen = state.servers.iter().map(|server| server.supervisors[supervisor].read);
@@ -199,7 +200,7 @@ impl Protocol for Dates {
         state
     }
 
-    /// The openers are alike too, and so are the attempts.
+    /// The supervisors are alike too, and so are the attempts.
     fn sort(&self, state: State) -> State {
         let swapped = |mut state: State, supervisors: bool, attempts: bool| {
             for server in &mut state.servers {
@@ -238,7 +239,7 @@ impl Protocol for Dates {
             }
             Step::Note { supervisor, server } => {
                 format!(
-                    "opener {} wants to end the quarantine of server {}",
+                    "supervisor {} wants to end the quarantine of server {}",
                     supervisor + 1,
                     server + 1
                 )
@@ -250,12 +251,12 @@ impl Protocol for Dates {
                     (false, true) => "it lost its data before all locks",
                     (false, false) => "it has no date",
                 };
-                format!("opener {} reads server {}: {what}", supervisor + 1, server + 1)
+                format!("supervisor {} reads server {}: {what}", supervisor + 1, server + 1)
             }
             Step::EndQuarantine { supervisor, server } => {
-                format!("opener {} opens server {}", supervisor + 1, server + 1)
+                format!("supervisor {} opens server {}", supervisor + 1, server + 1)
             }
-            Step::Restart { supervisor } => format!("opener {} begins again", supervisor + 1),
+            Step::Restart { supervisor } => format!("supervisor {} begins again", supervisor + 1),
             Step::Vote { attempt, server } => {
                 let is_new = !holds(before, attempt) && holds(&self.take(before, step), attempt);
                 let held = if is_new {

@@ -293,7 +293,11 @@ impl Protocol for Stages {
             }
             Step::Read { server } => {
                 let stage = self.stage_for(before, server);
-                format!("an opener reads that {} has to accept {}", name(server), accepted(stage))
+                format!(
+                    "a supervisor reads that {} has to accept {}",
+                    name(server),
+                    accepted(stage)
+                )
             }
             Step::EndQuarantine { server } => format!("{} opens", name(server)),
             Step::EndQuarantineAlone { client: who, server } => {

@@ -97,8 +97,8 @@ impl Drift {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
     /// How long after a failover other processes may still acquire locks on the previous primary,
-    /// counted from the start of the new primary's quarantine. It is `OLD_PRIMARY_GRACE` with Sentinels
-    /// or a Redis Cluster, and zero otherwise.
+    /// counted from the start of the new primary's quarantine. It is `OLD_PRIMARY_GRACE` with
+    /// Sentinels or a Redis Cluster, and zero otherwise.
     pub(crate) leaving: Duration,
     pub(super) drift: Drift,
 }

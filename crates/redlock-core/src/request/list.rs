@@ -139,19 +139,19 @@ impl LockRequest<Vec<Key>> {
         guards: &mut Guards,
     ) -> Result<(), LockError> {
         let mut locked = 0;
-        let mut portion = self.keys_per_chunk();
+        let mut chunk_len = self.keys_per_chunk();
         while let Some(key) = keys.get(locked) {
             guards.add(self.acquire_one(key, params, self.left(until)).await?);
             locked += 1;
             let rest = &keys[locked..];
             if rest.len() > 1 && (locked >= ONE_BY_ONE || !self.is_over(until)) {
-                let tried = Box::pin(self.try_keys(rest, portion, params, guards)).await;
+                let tried = Box::pin(self.try_keys(rest, chunk_len, params, guards)).await;
                 let Err(busy) = tried else { break };
                 locked += busy.index;
                 // After a busy key, start again with a chunk of one key. The attempts that follow a
                 // busy key in its chunk are wasted, so large chunks are costly if many keys are
                 // busy.
-                portion = 1;
+                chunk_len = 1;
             }
         }
         Ok(())
@@ -171,11 +171,13 @@ impl LockRequest<Vec<Key>> {
         let queue = keys[0].part("of lists");
         let mut turn: Option<Ticket> = None;
         let mut keys = keys.to_vec();
-        let mut portion = self.keys_per_chunk();
+        let mut chunk_len = self.keys_per_chunk();
         loop {
             guards.add(self.acquire_one(&keys[0], params, self.left(until)).await?);
             let began = context.now();
-            let Err(busy) = self.try_keys(&keys[1..], portion, params, guards).await else { break };
+            let Err(busy) = self.try_keys(&keys[1..], chunk_len, params, guards).await else {
+                break;
+            };
             let locked = 1 + busy.index;
             let longest_wait = Retry::new(&context.config, None).longest_wait();
             until.get_or_insert_with(|| context.now() + longest_wait);
@@ -187,7 +189,7 @@ impl LockRequest<Vec<Key>> {
             // Move the busy key to the front. Keys that were busy before are then tried early, so
             // if the next try fails too, it has locked only a few keys.
             keys[..=locked].rotate_right(1);
-            portion = 1;
+            chunk_len = 1;
             // Two lists that wait for different keys can livelock: each gets one key, finds the
             // other key busy, and starts over. To prevent that within this process, lists with the
             // same smallest key take turns: only the list that has the ticket of the wait queue
@@ -212,24 +214,24 @@ impl LockRequest<Vec<Key>> {
     }
 
     /// Tries to lock `keys` without waiting, and adds the locks before the first busy key to
-    /// `guards`. The keys are tried in chunks. The first chunk has `portion` keys, and each further
-    /// chunk is twice as large, up to `keys_per_chunk`.
+    /// `guards`. The keys are tried in chunks. The first chunk has `chunk_len` keys, and each
+    /// further chunk is twice as large, up to `keys_per_chunk`.
     async fn try_keys(
         &self,
         keys: &[Key],
-        mut portion: usize,
+        mut chunk_len: usize,
         params: &AcquireParams,
         guards: &mut Guards,
     ) -> Result<(), Busy> {
         let mut locked = 0;
         while locked < keys.len() {
-            let together = keys[locked..].iter().take(portion);
+            let together = keys[locked..].iter().take(chunk_len);
             let attempts = together.map(|key| self.acquire_one(key, params, Some(Duration::ZERO)));
             for attempt in join_all(attempts).await {
                 guards.add(attempt.map_err(|error| Busy { index: locked, error })?);
                 locked += 1;
             }
-            portion = self.keys_per_chunk().min(2 * portion);
+            chunk_len = self.keys_per_chunk().min(2 * chunk_len);
         }
         Ok(())
     }
@@ -277,8 +279,8 @@ impl LockRequest<Vec<Key>> {
 
     async fn extend_all(&self, guards: &[Guard], ttl: Duration) -> Result<(), LockError> {
         let renewer = &self.context.renewer;
-        for portion in guards.chunks(CHUNK_LEN) {
-            try_join_all(portion.iter().map(|guard| renewer.extend(&guard.lease().0, ttl))).await?;
+        for chunk in guards.chunks(CHUNK_LEN) {
+            try_join_all(chunk.iter().map(|guard| renewer.extend(&guard.lease().0, ttl))).await?;
         }
         Ok(())
     }

@@ -127,7 +127,7 @@ impl Error {
     }
 
     /// Returns how long to wait before the next call with this key. Returns `None` if waiting does
-    /// not help, because a retry would fail in the same way.
+    /// not help. After [`Stopping`](ErrorKind::Stopping), another process can still run the work.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after

@@ -223,7 +223,7 @@ async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
         assert_eq!(pay(&adding, &finished, &[BOB, credentials]).await, Handled(None));
         assert_eq!(pay(&adding, &interrupted, &[BOB, credentials]).await, Handled(None));
         let retry = pay(&finishing, &interrupted, &[ANN, credentials]).await;
-        assert_matches!(retry, Handled(Some(_)), "{interrupted}: {retry:?}");
+        assert_matches!(retry, Handled(Some(_)), "{interrupted}");
     }
 
     let finished = "adding-jwt-finished";

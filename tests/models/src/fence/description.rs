@@ -25,7 +25,10 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
                 _ => format!(", too late for {}", fence.clients.names(ended)),
             };
             let supervisor = supervisor + 1;
-            format!("opener {supervisor}: the quarantine of server {} is over{ended}", server + 1)
+            format!(
+                "supervisor {supervisor}: the quarantine of server {} is over{ended}",
+                server + 1
+            )
         }
         Step::Read { supervisor, server } => {
             let read = match after.servers[server].views[supervisor].read {
@@ -35,7 +38,7 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
                 }
                 Some(Read::Lost) | None => "its data is lost".to_owned(),
             };
-            format!("opener {} reads server {}: {read}", supervisor + 1, server + 1)
+            format!("supervisor {} reads server {}: {read}", supervisor + 1, server + 1)
         }
         Step::EndQuarantine { supervisor, server } => {
             let here = &after.servers[server];
@@ -50,9 +53,11 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
             let supervisor = supervisor + 1;
             let server = server + 1;
             let counter = here.counter;
-            format!("opener {supervisor} opens server {server}{late} with counter {counter}{floor}")
+            format!(
+                "supervisor {supervisor} opens server {server}{late} with counter {counter}{floor}"
+            )
         }
-        Step::Abandon { supervisor } => format!("opener {} gives up", supervisor + 1),
+        Step::Abandon { supervisor } => format!("supervisor {} gives up", supervisor + 1),
     }
 }
 

@@ -73,30 +73,30 @@ pub enum Step {
         /// The kind of loss.
         loss: Loss,
     },
-    /// An opener reads that the quarantine of a server is over.
+    /// A supervisor reads that the quarantine of a server is over.
     See {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
-    /// An opener reads the state of a server.
+    /// A supervisor reads the state of a server.
     Read {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
     /// The command to open a server arrives.
     EndQuarantine {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
         /// The server.
         server: usize,
     },
-    /// An opener gives up, and may start again.
+    /// A supervisor gives up, and may start again.
     Abandon {
-        /// The opener.
+        /// The supervisor.
         supervisor: usize,
     },
 }
@@ -237,7 +237,7 @@ impl<const N: usize> fmt::Display for Fence<N> {
             f.write_str(", remembered")?;
         }
         if self.supervisors > 1 {
-            write!(f, ", openers {}", self.supervisors)?;
+            write!(f, ", supervisors {}", self.supervisors)?;
         }
         Ok(())
     }
@@ -354,8 +354,8 @@ impl<const N: usize> Fence<N> {
         }
     }
 
-    /// An opener reads which quarantines are over, then reads the states of all servers, and then
-    /// opens the servers from the first step.
+    /// A supervisor reads which quarantines are over, then reads the states of all servers, and
+    /// then opens the servers from the first step.
     fn supervisor_steps(&self, state: &State<N>, supervisor: usize, steps: &mut Vec<Step>) {
         let is_reading = state.is_reading(supervisor);
         let sees_any = state.servers.iter().any(|server| server.views[supervisor].due != Due::No);
@@ -403,7 +403,7 @@ impl<const N: usize> Fence<N> {
 
     fn read(&self, state: &State<N>, supervisor: usize, server: usize) -> Read {
         let here = &state.servers[server];
-        // An opener that read the quarantine of a server treats its data as lost.
+        // A supervisor that read the quarantine of a server treats its data as lost.
         let is_unwitnessed =
             self.is(Mutant::UnwitnessedRead) && here.views[supervisor].due == Due::No;
         match here.data {

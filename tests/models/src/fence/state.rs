@@ -21,7 +21,7 @@ pub struct State<const N: usize> {
     pub(super) fault: Option<&'static str>,
 }
 
-/// A server with its links to attempts and openers. The links are part of the server, so that
+/// A server with its links to attempts and supervisors. The links are part of the server, so that
 /// states that differ only in the order of the servers are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Server {
@@ -60,7 +60,7 @@ pub(super) struct Link {
     pub(super) raised: Option<u8>,
 }
 
-/// A server as an opener has read it.
+/// A server as a supervisor has read it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct View {
     pub(super) due: Due,
@@ -75,7 +75,7 @@ impl Server {
     }
 }
 
-/// Whether an opener read that a quarantine is over.
+/// Whether a supervisor read that a quarantine is over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Due {
     #[default]
@@ -86,7 +86,7 @@ pub(super) enum Due {
     Earlier,
 }
 
-/// The state that an opener read from a server.
+/// The state that a supervisor read from a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Read {
     Kept { highest: u8, floor: u8 },
@@ -325,7 +325,7 @@ impl<const N: usize> State<N> {
                 Due::Now => true,
                 Due::Earlier => keeps_stale_quarantine_ends,
             });
-            // An opener with the `EarlyRead` mistake reads before any quarantine is over.
+            // A supervisor with the `EarlyRead` mistake reads before any quarantine is over.
             if !is_of_use
                 && self.servers.iter().any(|server| server.views[supervisor].due != Due::No)
             {

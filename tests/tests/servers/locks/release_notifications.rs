@@ -178,7 +178,7 @@ async fn a_waiter_tries_again_if_the_key_has_vanished_during_its_attempt() {
 
             let locked = timeout(HANG, wait(&redlock)).await;
 
-            assert_matches!(locked, Ok(Ok(Ok(_))), "{keys:?}, {safety:?}: {locked:?}");
+            assert_matches!(locked, Ok(Ok(Ok(_))), "{keys:?}, {safety:?}");
         }
     }
 }

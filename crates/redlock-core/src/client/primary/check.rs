@@ -111,9 +111,9 @@ impl PrimaryCheck {
     /// Call this after reading a reply, not before. If the check came first, the process could be
     /// suspended after it, and then accept a reply that the server sent after a failover.
     ///
-    /// With Sentinels or a cluster, this fails once the last confirmation is [`OLD_PRIMARY_GRACE`] old.
-    /// If the last lookup of a host name is older than [`LOOKUP_LIFETIME`], this returns `Pending`
-    /// until the next lookup has finished, because an outage of the resolver must not end
+    /// With Sentinels or a cluster, this fails once the last confirmation is [`OLD_PRIMARY_GRACE`]
+    /// old. If the last lookup of a host name is older than [`LOOKUP_LIFETIME`], this returns
+    /// `Pending` until the next lookup has finished, because an outage of the resolver must not end
     /// connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;

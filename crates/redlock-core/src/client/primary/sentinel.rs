@@ -3,12 +3,13 @@
 //!
 //! - Each connection begins with a [`Primary`] that a majority of the Sentinels named. A
 //!   [`PrimaryCheck`] asks them again once a second. It ends the connection if a majority names
-//!   another primary, or if no majority has confirmed the connected one for `OLD_PRIMARY_GRACE` (3 s).
+//!   another primary, or if no majority has confirmed the connected one for `OLD_PRIMARY_GRACE` (3
+//!   s).
 //! - The first process that reaches the new primary begins a quarantine there, which lasts for
-//!   `max_ttl` plus `OLD_PRIMARY_GRACE`. By then a majority names the new primary. Any two majorities
-//!   have a Sentinel in common, so no majority can confirm the previous primary any more. Every
-//!   process therefore stops using it within `OLD_PRIMARY_GRACE`, and its last lock expires at most
-//!   `max_ttl` later.
+//!   `max_ttl` plus `OLD_PRIMARY_GRACE`. By then a majority names the new primary. Any two
+//!   majorities have a Sentinel in common, so no majority can confirm the previous primary any
+//!   more. Every process therefore stops using it within `OLD_PRIMARY_GRACE`, and its last lock
+//!   expires at most `max_ttl` later.
 //!
 //! Each failover has a new *failover epoch*, and a [`Primary`] with the same address but another
 //! epoch counts as another primary. For example, the Sentinels may fail over from A to B, and back

@@ -95,8 +95,8 @@ pub(crate) struct Incarnation {
     /// may still be held. `None` if the server has recorded no such quarantine, so that no lifetime
     /// is restricted.
     pub(crate) covered_lifetime_ms: Option<u64>,
-    /// The shortest quarantine length of any process that has used the server within the last hour,
-    /// in milliseconds.
+    /// The shortest quarantine length of the processes that have recently used the server, in
+    /// milliseconds. The server forgets it 30 to 60 minutes after its last use.
     pub(crate) shortest_quarantine_ms: Option<u64>,
     /// Which configurations the server accepts during a resharding.
     pub(crate) stage: Stage,

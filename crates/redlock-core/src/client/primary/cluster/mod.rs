@@ -6,9 +6,9 @@
 //! primaries of the cluster play the part of the Sentinels:
 //!
 //! 1. A connection is used only while a majority of the primaries has named its node as the owner
-//!    within the last [`OLD_PRIMARY_GRACE`](crate::config::OLD_PRIMARY_GRACE) (3 s). A previous owner may
-//!    thus grant locks for that long, so the quarantine of the new owner is longer by the same time
-//!    (`model --mutant M62`).
+//!    within the last [`OLD_PRIMARY_GRACE`](crate::config::OLD_PRIMARY_GRACE) (3 s). A previous
+//!    owner may thus grant locks for that long, so the quarantine of the new owner is longer by the
+//!    same time (`model --mutant M62`).
 //! 2. The config epoch of the owner serves as the failover epoch, so each new config epoch begins a
 //!    quarantine. A node that loses the hash slot and gets it back lacks the locks that were
 //!    granted in between, and only its new config epoch reveals this (`model --mutant M63`).

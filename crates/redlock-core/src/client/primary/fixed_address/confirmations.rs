@@ -234,7 +234,7 @@ mod tests {
     fn a_replica_is_missing_until_as_many_are_online_as_before() {
         let syncing = SECOND.replace("online", "wait_bgsave");
         let backup = SECOND.replace("port=1", "port=0");
-        for (lines, is_unanswered) in [
+        for (lines, is_missing) in [
             (&[FIRST, SECOND][..], false),
             (&[FIRST], true),
             (&[FIRST, &syncing], true),
@@ -246,9 +246,9 @@ mod tests {
             let mut confirmations = after(&[FIRST, SECOND]);
             confirmations.update(&info(lines), at(9));
 
-            assert_eq!(confirmations.is_confirmed_at(at(9)), !is_unanswered, "{lines:?}");
-            assert_eq!(confirmations.is_confirmed_by(&info(lines)), !is_unanswered, "{lines:?}");
-            assert_eq!(confirmations.misses_a_replica(), is_unanswered, "{lines:?}");
+            assert_eq!(confirmations.is_confirmed_at(at(9)), !is_missing, "{lines:?}");
+            assert_eq!(confirmations.is_confirmed_by(&info(lines)), !is_missing, "{lines:?}");
+            assert_eq!(confirmations.misses_a_replica(), is_missing, "{lines:?}");
         }
     }
 
