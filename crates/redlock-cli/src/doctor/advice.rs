@@ -15,6 +15,18 @@ pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the 
 /// why the server may vote for those prefixes, but not for this one.
 pub(super) const OWN_QUARANTINE: &str = " Each key prefix has a quarantine of its own.";
 
+/// Points out that a list such as `a;b;c` makes three groups of one server, and no quorum. The
+/// previous groups of a resharding do not count, because they are in a list of their own.
+pub(super) fn advice_on_separators(config: &Config) -> Option<&'static str> {
+    let has_several = config.groups().count() > 1;
+    let are_single = config.groups().all(|(_, addresses)| addresses.len() == 1);
+    (has_several && are_single).then_some(
+        "Each key is on one server only. To lock each key on a majority of the servers, separate \
+         the URLs with commas instead of semicolons. If services already use these servers, follow \
+         \"Changing the servers\" in the guide `servers` of redlock-core.\n",
+    )
+}
+
 /// Warns if one of several groups has no name. Previous groups do not count, because they stay
 /// unnamed during the move that adds the names.
 pub(super) fn advice_on_group_names(config: &Config) -> Option<&'static str> {
@@ -202,5 +214,18 @@ mod tests {
         let advice = advice(&error.servers()[0], false).unwrap();
         assert!(advice.starts_with("Check the name servers"), "{error}: {advice}");
         drop(ends_on_drop);
+    }
+
+    #[test]
+    fn commas_are_advised_only_for_a_list_with_semicolons() {
+        let is_advised = |servers: &str, previous: &str| {
+            let vars = [("REDLOCK_SERVERS", servers), ("REDLOCK_PREVIOUS", previous)];
+            let config = Config::from_vars(vars).unwrap().key_prefix("locks:").epoch(1);
+            advice_on_separators(&config.build().unwrap()).is_some()
+        };
+
+        assert!(is_advised("a=redis://a;b=redis://b", ""));
+        assert!(!is_advised("redis://a,redis://b,redis://c", ""));
+        assert!(!is_advised("redis://new", "redis://old"));
     }
 }

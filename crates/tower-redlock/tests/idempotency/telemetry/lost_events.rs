@@ -69,7 +69,8 @@ async fn a_delivery_whose_event_may_be_lost_is_logged_once_for_each_cause() {
     check(r#"{"id":1}"#, 201, None).await;
     check(r#"{"id":1,"state":"refunded"}"#, 201, Some("its content differs")).await;
     check(r#"{"event_id":2}"#, 400, Some("the field `id`")).await;
-    check(r#"{"id":3,"note":"more than thirty bytes"}"#, 413, Some("more than 30 bytes")).await;
+    let too_large = "more than 30 bytes, the limit of `max_request_body`";
+    check(r#"{"id":3,"note":"more than thirty bytes"}"#, 413, Some(too_large)).await;
 }
 
 #[tokio::test]
