@@ -1,5 +1,5 @@
 //! A gRPC service whose methods read, lock, stream and charge, with authentication, a health
-//! service and a graceful shutdown. The guide *gRPC* (`src/guide/grpc.md`) explains its rules.
+//! service and a graceful shutdown. `docs/integrate/grpc.md` in the repository explains its rules.
 //!
 //! Run `cargo run -p tower-redlock --example tonic`. From another terminal, pay order 7:
 //!

@@ -24,8 +24,8 @@ use crate::config::server::{CheckedServer, Server};
 /// The name decides which keys the group owns (see [`RingScheme`](crate::config::RingScheme)). An
 /// unnamed group is named after the addresses of its servers. Replacing a server then changes that
 /// name, and so moves keys between groups. Giving a name to an unnamed group moves keys too, so
-/// follow [Naming groups](crate::guide::resharding#naming-groups) if several groups are already in
-/// use.
+/// follow [`docs/operate/resharding.md#naming-groups`] if several groups are already in use.
+#[doc = manual_links!("docs/operate/resharding.md#naming-groups")]
 #[derive(Clone, Debug)]
 pub struct Group {
     name: String,

@@ -8,11 +8,11 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Safety {
-    /// The [default mode](crate::guide::default_mode). A server that lost its data may have
-    /// forgotten a lock that is still held, and could grant it a second time. So the server does
-    /// not vote until all such locks have expired. This *quarantine*, which the Redlock algorithm
-    /// calls a delayed restart, lasts one [`max_ttl`](crate::config::ConfigBuilder::max_ttl). In
-    /// this mode, every lock also has a [fencing token](crate::FencingToken).
+    /// The default mode. A server that lost its data may have forgotten a lock that is still held,
+    /// and could grant it a second time. So the server does not vote until all such locks have
+    /// expired. This *quarantine*, which the Redlock algorithm calls a delayed restart, lasts one
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). In this mode, every lock also has a
+    /// [fencing token](crate::FencingToken).
     ///
     /// A server is put into quarantine after a restart, a flush, a restore from a backup, or a
     /// failover and failback. The same happens if the key `{redlock}:fence` is deleted, or when the
@@ -20,12 +20,13 @@ pub enum Safety {
     ///
     /// A server that is used for locks for the first time votes at once, provided that it has been
     /// running for one `max_ttl`. But if it has or had a replica, is behind Sentinel or in a Redis
-    /// Cluster, or runs Redis 6.2, it begins with a quarantine regardless of its uptime. The guide
-    /// has a table of the [downtime](crate::guide::servers#downtime) after each event.
+    /// Cluster, or runs Redis 6.2, it begins with a quarantine regardless of its uptime. See
+    /// [`docs/operate/servers.md#downtime`] for the downtime after each event.
     ///
     /// Each server stores two extra keys under the key prefix, `{redlock}:node` and
     /// `{redlock}:fence`. Together they take less than 150 kilobytes, or a few megabytes on a
     /// server that has evicted keys.
+    #[doc = manual_links!("docs/operate/servers.md#downtime")]
     #[default]
     Guarded,
     /// The plain mode, which is the Redlock algorithm as published. A server that restarts without
@@ -65,14 +66,16 @@ pub enum ServerCheck {
     /// With the default policy, [`Refuse`](CheckPolicy::Refuse), the result depends on the safety
     /// mode. In the default mode, a server that can evict keys still votes, unless its `INFO` lacks
     /// the `evicted_keys` counter that reveals evictions. Its first eviction begins one quarantine.
-    /// After that quarantine, the server keeps an [eviction-proof copy](crate::guide::eviction) of
-    /// each lock. The log warns when a server has used 80% of its memory limit. The plain mode
-    /// can't detect evictions, so it rejects every server that can evict keys.
+    /// After that quarantine, the server keeps an eviction-proof copy of each lock. The log warns
+    /// when a server has used 80% of its memory limit. The plain mode can't detect evictions, so it
+    /// rejects every server that can evict keys. See [`docs/operate/eviction.md`] for how the
+    /// copies work, and which eviction policy to choose.
     ///
     /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), this process ignores
     /// the quarantine after an eviction. It can therefore acquire an evicted lock that another
     /// process still holds, even if that holder uses `Refuse`. So locks are safe from evictions
     /// only if all processes use `Refuse`.
+    #[doc = manual_links!("docs/operate/eviction.md")]
     Eviction,
     /// The server is Redis 6.2 or later, or Valkey. The default mode can't work on older versions,
     /// so it rejects an older server even with [`Warn`](CheckPolicy::Warn). Only

@@ -28,9 +28,9 @@ use crate::tasks::yielding::cooperate;
 /// An election among all processes that use the same key. [`run`](Self::run) makes this process a
 /// candidate, and [`watch`](Self::watch) reports the leader.
 ///
-/// A leader holds an ordinary lock for each [`Term`]. The
-/// [guide](crate::guide::leader_election) describes each failure, and how long it takes until
-/// another process leads.
+/// A leader holds an ordinary lock for each [`Term`]. See
+/// [`docs/once/leader-election.md#how-soon-another-process-takes-over`] for how long it takes after
+/// each kind of failure until another process leads.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -52,6 +52,7 @@ use crate::tasks::yielding::cooperate;
 /// assert_eq!(election.run(send_mails).await??, 3);
 /// # Ok(()) }
 /// ```
+#[doc = manual_links!("docs/once/leader-election.md#how-soon-another-process-takes-over")]
 #[derive(Clone)]
 #[must_use = "an election does nothing until it is run or watched"]
 pub struct Election {
@@ -126,13 +127,14 @@ impl Election {
     /// ones, except in [`Safety::Plain`](crate::config::Safety::Plain).
     ///
     /// If `work` returns an error or panics, this call ends, so the process is no longer a
-    /// candidate. If the process has to stay a candidate, copy the
-    /// [recipe in the guide](crate::guide::leader_election), which resigns the term after a failure
-    /// instead of returning.
+    /// candidate. If the process has to stay a candidate, let `work` resign the term after a
+    /// failure instead of returning. See [`docs/once/leader-election.md#run-a-loop-in-one-process`]
+    /// for an example.
     ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has
-    /// spawned keep running after the end of a term, unless they check the `Term` themselves.
-    /// [Blocking work](crate::guide::leader_election#blocking-work) needs its own lock.
+    /// spawned keep running after the end of a term, unless they check the `Term` themselves. Work
+    /// on a blocking thread needs its own lock. See [`docs/once/leader-election.md#blocking-work`]
+    /// for an example.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -159,6 +161,10 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the future drops `work` and releases the lock in the background.
+    #[doc = manual_links!(
+        "docs/once/leader-election.md#run-a-loop-in-one-process",
+        "docs/once/leader-election.md#blocking-work",
+    )]
     pub async fn run<F, T>(self, mut work: impl FnMut(Term) -> F) -> Result<T, LockError>
     where
         F: Future<Output = T>,

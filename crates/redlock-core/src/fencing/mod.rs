@@ -16,9 +16,9 @@
 //! # In SQL
 //!
 //! Add a column to the table that the lock protects, such as `fence BIGINT NOT NULL DEFAULT 0`. If
-//! the value that you write depends on a read,
-//! [store the token when you read](crate::guide::default_mode#fencing-tokens). Otherwise, check and
-//! store the token in the statement that writes:
+//! the value that you write depends on a read, store the token in the statement that reads, as
+//! [`docs/locks/late-writes.md#checking-the-token-in-sql`] shows. Otherwise, check and store the
+//! token in the statement that writes:
 //!
 //! ```sql
 //! UPDATE reports SET total = $total, fence = $token
@@ -68,6 +68,7 @@
 //!
 //! Send the token in a header, `Fencing-Token: 1764000000000000`. The service that receives the
 //! request checks it. `tower_redlock::fencing` has the code for both the sender and the receiver.
+#![doc = manual_links!("docs/locks/late-writes.md#checking-the-token-in-sql")]
 
 mod clock_basis;
 mod forecast;

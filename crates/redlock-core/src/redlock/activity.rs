@@ -83,9 +83,9 @@ impl Redlock {
     /// most requests come first. The holder of such a key may be another task of this process, or
     /// another process.
     ///
-    /// Requests for a [semaphore or a read-write lock](crate::guide::sharing) are listed under
-    /// their key with a suffix. For example, those that wait for one of five permits of
-    /// `provider:acme` are listed under `provider:acme#of 5`.
+    /// Requests for a semaphore or a read-write lock are listed under their key with a suffix. For
+    /// example, those that wait for one of five permits of `provider:acme` are listed under
+    /// `provider:acme#of 5`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

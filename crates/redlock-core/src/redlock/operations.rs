@@ -24,7 +24,7 @@ impl Redlock {
     /// For tests: declares that the servers are new, so that they grant locks at once.
     ///
     /// A new server looks like a server that has lost its data. Without this call, a new server is
-    /// therefore in [quarantine](crate::guide::default_mode) until it has run for one
+    /// therefore in [quarantine](crate::config::Safety::Guarded) until it has run for one
     /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). On a server with a replica, on a Redis
     /// Cluster and with Redis 6.2, this time counts from the server's first use instead of from its
     /// start.
@@ -87,9 +87,9 @@ impl Redlock {
     /// [`previous`](crate::config::ConfigBuilder::previous) groups, and accept processes that know
     /// only the new groups.
     ///
-    /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the
-    /// earlier steps first. Call it in one process, after all processes have been configured with
-    /// both the new groups and `previous`. It takes one
+    /// This is step 4 of moving locks to other servers, so first follow the earlier steps in
+    /// [`docs/operate/resharding.md`]. Call it in one process, after all processes have been
+    /// configured with both the new groups and `previous`. It takes one
     /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl), and about 2 seconds more for each
     /// server. In [`Safety::Plain`](crate::config::Safety::Plain), it does nothing.
     ///
@@ -118,6 +118,7 @@ impl Redlock {
     /// If the future is dropped, some servers may already reject processes that know only the
     /// previous groups. Processes that have the `previous` setting are not affected. Call this
     /// method again to finish the resharding.
+    #[doc = manual_links!("docs/operate/resharding.md")]
     pub async fn finish_resharding(&self) -> Result<(), LockError> {
         cooperate().await;
         let context = &self.context;

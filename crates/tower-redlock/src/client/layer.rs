@@ -26,9 +26,9 @@ use crate::{BoxError, BoxFuture};
 /// header yourself.
 ///
 /// The [module documentation](crate::client) lists the responses that lead to a retry, and the
-/// requests that are sent only once. The [guide](crate::guide::client) shows how to use the layer
-/// with hyper and reqwest. If the next attempt would begin after the [`timeout`](Self::timeout),
-/// the layer returns the last response or error at once.
+/// requests that are sent only once. If the next attempt would begin after the
+/// [`timeout`](Self::timeout), the layer returns the last response or error at once. See
+/// [`docs/once/client.md#with-reqwest-or-hyper`] for how to use the layer with reqwest or hyper.
 ///
 /// # Under a lock
 ///
@@ -64,6 +64,7 @@ use crate::{BoxError, BoxFuture};
 /// assert_eq!(error.tries(), 0, "the request was not sent");
 /// # Ok(()) }
 /// ```
+#[doc = redlock_core::manual_links!("docs/once/client.md#with-reqwest-or-hyper")]
 #[derive(Clone, Debug, Default)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct RetryLayer {

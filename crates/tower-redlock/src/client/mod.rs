@@ -34,7 +34,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The [guide](crate::guide::client) has the code for hyper and reqwest, and says what to do after the
+//! See [`docs/once/client.md`] for the code for reqwest and hyper, and for what to do after the
 //! last attempt.
 //!
 //! # Responses that lead to a retry
@@ -84,6 +84,7 @@
 //! may be a stream, so the layer buffers it for at most 250 ms. It does not buffer such a body at
 //! all if its content type is `text/event-stream` or `application/x-ndjson`. If a body fails after
 //! the layer has returned the response, there is no retry, and your code gets the error.
+#![doc = redlock_core::manual_links!("docs/once/client.md")]
 
 mod answer;
 mod body;

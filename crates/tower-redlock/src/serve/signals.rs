@@ -28,7 +28,7 @@ use crate::BoxFuture;
 ///    with a timeout. Otherwise the next step would interrupt them halfway.
 /// 3. Shut down the `Redlock`.
 ///
-/// The guide [gRPC](crate::guide::grpc#one-service-for-all-methods) shows these steps with tonic.
+/// See [`docs/integrate/grpc.md#start-and-stop-the-server`] for these steps with tonic.
 ///
 /// # Errors
 ///
@@ -37,6 +37,7 @@ use crate::BoxFuture;
 /// # Panics
 ///
 /// Panics if it is called outside of a tokio runtime that has I/O enabled.
+#[doc = redlock_core::manual_links!("docs/integrate/grpc.md#start-and-stop-the-server")]
 pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     let mut signals = Signals::new()?;
     Ok(async move { signals.next().await })

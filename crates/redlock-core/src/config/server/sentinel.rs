@@ -39,15 +39,14 @@ impl Server {
     /// port is 26379 by default. List all Sentinels, and list the same ones in all processes.
     ///
     /// Each new connection asks the Sentinels for the address of the primary, and open connections
-    /// ask again once a second. A majority of the Sentinels has to agree. [The guide][guide]
-    /// describes a failover.
+    /// ask again once a second. A majority of the Sentinels has to agree. See
+    /// [`docs/operate/failovers.md#sentinel`] for what your Sentinels need to make a failover safe.
     ///
     /// This server must be the only one in its group. A group of several servers needs independent
     /// ones, but a failover replaces this server with a replica, which is not independent of its
     /// primary. If the group has further servers, [`build`](crate::config::ConfigBuilder::build)
     /// returns an error.
-    ///
-    /// [guide]: crate::guide::failovers#sentinel
+    #[doc = manual_links!("docs/operate/failovers.md#sentinel")]
     #[must_use]
     pub fn sentinel(
         primary: impl Into<String>,

@@ -53,10 +53,9 @@ const SMALL_BODY: usize = 16 << 10;
 /// busy.
 ///
 /// The queue limits how many new requests look up their record at the same time, so that an
-/// [overloaded](crate::guide::overload) store can still complete the requests that are already
-/// running. `SqlRecords` and `RedisRecords` each have such a queue. To give your own store one,
-/// keep an `Admission` in it, and return a reference from
-/// [`RecordStore::admission`](crate::records::RecordStore::admission).
+/// overloaded store can still complete the requests that are already running. `SqlRecords` and
+/// `RedisRecords` each have such a queue. To give your own store one, keep an `Admission` in it,
+/// and return a reference from [`RecordStore::admission`](crate::records::RecordStore::admission).
 ///
 /// # How the queue works
 ///

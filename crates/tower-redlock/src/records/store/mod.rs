@@ -256,10 +256,14 @@ pub trait RecordStore: Send + Sync + 'static {
     /// Returns the queue in which new requests wait while the store is busy.
     ///
     /// The default implementation returns `None`. The store then gets the lookups of all requests
-    /// at once, and under [overload](crate::guide::overload) it may become so slow that no request
-    /// completes.
+    /// at once, and under overload it may become so slow that no request completes. See
+    /// [`docs/operate/record-stores.md#when-the-store-is-overloaded`] for how the queue prevents
+    /// that.
     ///
     /// A store that wraps another store should forward this call.
+    #[doc = redlock_core::manual_links!(
+        "docs/operate/record-stores.md#when-the-store-is-overloaded",
+    )]
     fn admission(&self) -> Option<&Admission> {
         None
     }

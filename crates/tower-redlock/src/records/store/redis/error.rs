@@ -8,7 +8,7 @@ use redlock_core::status::CauseKind;
 
 use crate::BoxError;
 
-/// The message for a server without an append-only file. It points to the steps in the guide
+/// The message for a server without an append-only file. It points to the steps in the manual
 /// instead of naming `appendonly yes`, because a server that is simply restarted with that setting
 /// loses its data.
 pub(super) const NO_FILE: &str = "the Redis of `RedisRecords` reports no append-only file, so a \

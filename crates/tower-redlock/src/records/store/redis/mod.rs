@@ -68,8 +68,8 @@ const MAX_LOOKUPS: usize = 512;
 /// # Ok(()) }
 /// ```
 ///
-/// The guide to [records in Redis](crate::guide::redis_records) describes the required server
-/// settings and permissions, and the behavior in failovers and clusters.
+/// See [`docs/operate/records-in-redis.md`] for the required server settings and permissions, and
+/// for the behavior in failovers and clusters.
 ///
 /// # Connections that fail or stall
 ///
@@ -80,8 +80,9 @@ const MAX_LOOKUPS: usize = 512;
 ///
 /// If the server leaves a command unanswered for four seconds, the store never uses that connection
 /// again, because such a stall may have caused a failover. Requests then get a 503 until a new
-/// connection works. After a shorter stall, the store may stay on the old primary [until it notices
-/// the failover](crate::guide::redis_records#when-the-store-leaves-the-old-primary).
+/// connection works. After a shorter stall, the store may stay on the old primary until it notices
+/// the failover. See [`docs/operate/records-in-redis.md#when-the-store-leaves-the-old-primary`] for
+/// how long that takes.
 ///
 /// With a pool or behind a proxy, the write of an in-progress record can still reach the server
 /// after the request has been rejected with a 503. That request then looks interrupted, although
@@ -90,8 +91,8 @@ const MAX_LOOKUPS: usize = 512;
 /// # Stored format
 ///
 /// The tables describe version 1 of the format. Each key begins with the [key
-/// prefix](crate::guide::redis_records#the-key-prefix). An `<id>` is a `RecordId` in 64 lowercase
-/// hexadecimal digits. Numbers are decimal strings, and times are seconds since the Unix epoch.
+/// prefix](Self::key_prefix). An `<id>` is a `RecordId` in 64 lowercase hexadecimal digits. Numbers
+/// are decimal strings, and times are seconds since the Unix epoch.
 ///
 /// | key | type | content |
 /// |---|---|---|
@@ -114,6 +115,10 @@ const MAX_LOOKUPS: usize = 512;
 /// The store ignores other fields. `version` and `expires_at` will keep their meaning in all later
 /// versions of the format. If a record has another `version`, the store neither decodes nor
 /// replaces it, and requests with its id get a 503 until the record expires.
+#[doc = redlock_core::manual_links!(
+    "docs/operate/records-in-redis.md",
+    "docs/operate/records-in-redis.md#when-the-store-leaves-the-old-primary",
+)]
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
     /// The keyspace without a key prefix, which is used until `prefixed` is set.
@@ -137,8 +142,8 @@ impl RedisRecords {
     /// checked its settings.
     ///
     /// If you later change the server, the database or the key prefix of the locks, the store moves
-    /// with them, and can't find its earlier records. Before such a change, [give the records their
-    /// own address](crate::guide::redis_records#when-the-locks-move).
+    /// with them, and can't find its earlier records. Before such a change, give the records their
+    /// own address, by the steps in [`docs/operate/records-in-redis.md#when-the-locks-move`].
     ///
     /// # Errors
     ///
@@ -150,6 +155,7 @@ impl RedisRecords {
     /// # Cancel safety
     ///
     /// The future may be dropped at any time.
+    #[doc = redlock_core::manual_links!("docs/operate/records-in-redis.md#when-the-locks-move")]
     pub async fn from_redlock(redlock: &Redlock, persistence: Persistence) -> io::Result<Self> {
         let fix = "idempotency records need exactly one server or cluster: pass its URL to \
                    `RedisRecords::connect`; if the service has records already, choose the server \
@@ -168,10 +174,9 @@ impl RedisRecords {
     /// succeeds even if the server is down.
     ///
     /// The store opens one connection with the settings of the pool: the address, the credentials,
-    /// the database and TLS. All requests share this connection, which is
-    /// [replaced](crate::guide::redis_records#failovers) every few seconds. The connection does not
-    /// count toward the size of the pool, so the store and your handlers never wait for each
-    /// other's connections.
+    /// the database and TLS. All requests share this connection, which is replaced every few
+    /// seconds to follow a failover. The connection does not count toward the size of the pool, so
+    /// the store and your handlers never wait for each other's connections.
     ///
     /// The `redis` crate leaves `TCP_NODELAY` off by default, which can delay concurrent requests.
     /// Turn it on with `ConnectionInfo::set_tcp_settings`, or use [`connect`](Self::connect), which
@@ -204,7 +209,8 @@ impl RedisRecords {
     ///
     /// # Errors
     ///
-    /// - The URL is [invalid](crate::guide::redis_records#the-url).
+    /// - The URL is invalid or not supported. See [`docs/operate/records-in-redis.md#the-url`] for
+    ///   the rules.
     /// - The server can't be reached within four seconds, or rejects the credentials.
     /// - The server may evict records, or is a replica outside of a cluster.
     /// - `persistence` is [`Persistence::Required`], and the server reports that it has no
@@ -213,6 +219,7 @@ impl RedisRecords {
     /// # Cancel safety
     ///
     /// The future may be dropped at any time.
+    #[doc = redlock_core::manual_links!("docs/operate/records-in-redis.md#the-url")]
     pub async fn connect(url: &str, persistence: Persistence) -> io::Result<Self> {
         url::connect(url, persistence).await.map(Self::at)
     }
@@ -295,13 +302,15 @@ impl RedisRecords {
 
     /// Sets the prefix of all Redis keys of this store.
     ///
-    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix), which
-    /// the store learns from [`from_redlock`](Self::from_redlock) or from the first layer that uses
-    /// it. If your program uses neither, set the prefix of the locks here.
+    /// Default: the key prefix of the locks, which the store learns from
+    /// [`from_redlock`](Self::from_redlock) or from the first layer that uses it. If your program
+    /// uses neither, set the prefix of the locks here.
     ///
     /// If you change the prefix, the store does not find earlier records, so retries of those
-    /// requests run the handler again. The prefix does not choose the server or the database; see
-    /// [when the locks move](crate::guide::redis_records#when-the-locks-move).
+    /// requests run the handler again. The prefix does not choose the server or the database.
+    /// Before you move the locks to another server, database or prefix, read
+    /// [`docs/operate/records-in-redis.md#when-the-locks-move`].
+    #[doc = redlock_core::manual_links!("docs/operate/records-in-redis.md#when-the-locks-move")]
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
         // Do not share the keyspace and the cleanup with the clones of `self`. Another prefix has

@@ -96,8 +96,8 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// The store deletes expired records once a minute while it gets requests, beginning a minute after
 /// the first request. [`keep_expired`](Self::keep_expired) turns that off.
 ///
-/// Under [overload](crate::guide::overload), new requests wait in a queue that the clones of a
-/// store share. So create one store for each pool, and clone it for further layers.
+/// Under overload, new requests wait in a queue that the clones of a store share. So create one
+/// store for each pool, and clone it for further layers.
 ///
 /// # PostgreSQL with a standby
 ///
@@ -129,10 +129,9 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// If your only synchronous standby is unavailable for more than two minutes, a request whose
 /// handler never ran can look interrupted. The commit of its in-progress record waits for the
 /// standby, and can complete after the layer has given up removing that record. Retries of the
-/// request then get a 409 until you [reconcile
-/// it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
-/// `redlock records settle --not-done`. By default, that command skips the records of the last 15
-/// minutes.
+/// request then get a 409 until you reconcile it with `redlock records settle --not-done`. By
+/// default, that command skips the records of the last 15 minutes. See
+/// [`docs/operate/reconciling.md`] for the steps.
 ///
 /// # Broken connections
 ///
@@ -180,6 +179,7 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   statements wait up to three seconds for its result. To finish the probe before the first
 ///   request, await [`create_table`](Self::create_table) or
 ///   [`loses_prepared_statements`](Self::loses_prepared_statements) at startup.
+#[doc = redlock_core::manual_links!("docs/operate/reconciling.md")]
 #[derive(Clone, Debug)]
 pub struct SqlRecords {
     pool: Pool,
@@ -312,8 +312,8 @@ impl SqlRecords {
     ///
     /// If the URL has `sslrootcert`, and the mode is `require` or is not set, the store uses
     /// `verify-full`. If the URL has no `sslmode`, the environment variable `PGSSLMODE` sets the
-    /// mode. With `verify-ca`, SQLx [panics](redlock_core::guide::servers#the-tls-provider) if two
-    /// crypto providers of rustls are enabled.
+    /// mode. With `verify-ca`, SQLx panics if two crypto providers of rustls are enabled. To
+    /// prevent that, see [`docs/start/installation.md#if-your-build-has-both-providers`].
     ///
     /// In `sslrootcert=system` and `PGSSLROOTCERT=system`, the value is not a file name. It selects
     /// the CAs that the system trusts, and turns each mode except `disable` into `verify-full`. So
@@ -356,6 +356,9 @@ impl SqlRecords {
     /// # Cancel safety
     ///
     /// The future may be dropped at any time.
+    #[doc = redlock_core::manual_links!(
+        "docs/start/installation.md#if-your-build-has-both-providers",
+    )]
     pub async fn connect(url: &str) -> Result<Self, sqlx::Error> {
         Self::open_boxed(url).await
     }
