@@ -23,7 +23,7 @@ pub(super) fn advice_on_separators(config: &Config) -> Option<&'static str> {
     (has_several && are_single).then_some(
         "Each key is on one server only. To lock each key on a majority of the servers, separate \
          the URLs with commas instead of semicolons. If services already use these servers, follow \
-         \"Changing the servers\" in the guide `servers` of redlock-core.\n",
+         docs/operate/servers.md#changing-the-servers.\n",
     )
 }
 
@@ -37,8 +37,8 @@ pub(super) fn advice_on_group_names(config: &Config) -> Option<&'static str> {
     });
     let has_several = config.groups().count() > 1;
     (has_several && has_unnamed).then_some(
-        "Warning: a group has no name, so a change of its addresses can stop locks or give them two holders. To add \
-         the name safely, follow \"Naming groups\" in the guide `resharding` of redlock-core.\n",
+        "Warning: a group has no name, so a change of its addresses can stop locks or give them \
+         two holders. To add the name safely, follow docs/operate/resharding.md#naming-groups.\n",
     )
 }
 
@@ -164,8 +164,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              cancel it with SETSLOT STABLE, because locks that have moved would be lost."
         }
         CauseKind::OtherSettings => {
-            "Use the same servers and settings as the other processes that use this server. To change them safely, \
-             follow \"Changing the servers\" in the guide `servers` of redlock-core."
+            "Use the same servers and settings as the other processes that use this server. To \
+             change them safely, follow docs/operate/servers.md#changing-the-servers."
         }
         CauseKind::OldEpoch => {
             "Use both the servers and the epoch of your services. If they have moved to another server, changing \
@@ -176,8 +176,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              settings too."
         }
         CauseKind::QuotedPrefix => {
-            "Keep the quotes in the prefix, as the error shows. To drop them safely, follow \"Changing the servers\" \
-             in the guide `servers` of redlock-core."
+            "Keep the quotes in the prefix, as the error shows. To drop them safely, follow \
+             docs/operate/servers.md#changing-the-servers."
         }
         _ => return None,
     })

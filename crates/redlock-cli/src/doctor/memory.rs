@@ -45,8 +45,8 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
             "At the limit, the server grants no locks. Raise `maxmemory`."
         }
         MemoryFacts { evicts_all_keys: true, .. } => {
-            "Under its `allkeys-*` policy, each eviction can stop locks for --max-ttl. To replace the policy safely, \
-             follow \"Changing the policy\" in the guide `eviction` of redlock-core."
+            "Under its `allkeys-*` policy, each eviction can stop locks for --max-ttl. To replace \
+             the policy safely, follow docs/operate/eviction.md#changing-the-policy."
         }
         MemoryFacts { keeps_copies: true, .. } => return None,
         _ => {
@@ -87,9 +87,10 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
         );
     }
     has_evicted.then(|| {
-        "It has evicted keys, which may have included locks. A connected service or job ends the quarantine, and locks \
-         are protected against evictions afterwards. If the quarantine begins again, replace an `allkeys-*` policy, \
-         by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core."
+        "It has evicted keys, which may have included locks. A connected service or job ends the \
+         quarantine, and locks are protected against evictions afterwards. If the quarantine \
+         begins again, replace an `allkeys-*` policy by the steps in \
+         docs/operate/eviction.md#changing-the-policy."
             .into()
     })
 }

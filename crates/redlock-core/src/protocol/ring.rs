@@ -77,9 +77,9 @@ impl Ring {
         if self.scheme == RingScheme::Ketama && groups >= MIN_COLLIDING_GROUPS {
             tracing::warn!(
                 groups,
-                "the Ketama ring spreads keys unevenly over {MIN_COLLIDING_GROUPS} and more groups; \
-                 use RingScheme::Xxh3 unless Elixir services share these locks, and change the ring only by the \
-                 steps of \"Changing the servers\" in the guide `servers` of redlock-core"
+                "the Ketama ring spreads keys unevenly over {MIN_COLLIDING_GROUPS} and more \
+                 groups; use RingScheme::Xxh3 unless Elixir services share these locks, and change \
+                 the ring only by the steps in docs/operate/servers.md#changing-the-servers"
             );
         }
     }

@@ -54,10 +54,10 @@ pub(super) fn failed_check(
     };
     let policy = info.field("maxmemory_policy").unwrap_or("unknown");
     Some(format!(
-        "it may evict locks when it is full (maxmemory-policy {policy}), and {unnoticed}; set maxmemory-policy \
-         noeviction by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core, or set \
-         REDLOCK_CHECKS_EVICTION=warn (ConfigBuilder::check; in a file: checks.eviction) to accept that an evicted \
-         lock can get a second holder"
+        "it may evict locks when it is full (maxmemory-policy {policy}), and {unnoticed}; set \
+         maxmemory-policy noeviction by the steps in docs/operate/eviction.md#changing-the-policy, \
+         or set REDLOCK_CHECKS_EVICTION=warn (ConfigBuilder::check; in a file: checks.eviction) to \
+         accept that an evicted lock can get a second holder"
     ))
 }
 

@@ -86,7 +86,8 @@ impl Diagnosis<'_> {
         let database =
             if self.lacks_database { ", and remove the database from its URL" } else { "" };
         let steps = if needs_tag || self.lacks_database {
-            " (in a running service, by the steps of \"Changing the servers\" in the guide to servers)"
+            " (in a running service, by the steps in \
+             docs/operate/servers.md#changing-the-servers)"
         } else {
             ""
         };

@@ -82,8 +82,9 @@ impl ServerInfo {
         self.field("maxmemory").filter(|bytes| *bytes != "0")?;
         let policy = self.field("maxmemory_policy").filter(|policy| *policy != "noeviction")?;
         Some(format!(
-            "it evicts keys when it is full (maxmemory-policy {policy}), including locks; set maxmemory-policy \
-             noeviction only by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core"
+            "it evicts keys when it is full (maxmemory-policy {policy}), including locks; set \
+             maxmemory-policy noeviction only by the steps in \
+             docs/operate/eviction.md#changing-the-policy"
         ))
     }
 
@@ -101,8 +102,9 @@ impl ServerInfo {
     fn persistence(&self) -> Option<String> {
         self.field("aof_enabled").filter(|enabled| *enabled == "0")?;
         Some(
-            "it writes no append-only file; set appendonly yes by the steps of \"Persistence\" in the guide `servers` \
-             of redlock-core, because an edit of its configuration alone deletes its data at the next restart"
+            "it writes no append-only file; set appendonly yes by the steps in \
+             docs/operate/servers.md#persistence, because an edit of its configuration alone \
+             deletes its data at the next restart"
                 .into(),
         )
     }

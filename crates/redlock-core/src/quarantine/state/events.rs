@@ -49,9 +49,10 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             reporter::warn!(
                 server,
                 for_ms = millis(*left),
-                cure = "if it had idempotency records, their retries are handled again: keep such records on a \
-                        server with `appendonly yes`, set by the steps under Persistence in the guide `servers` of \
-                        redlock-core, because an edit of its configuration alone deletes its data at the next restart",
+                cure = "if it had idempotency records, their retries are handled again: keep such \
+                        records on a server with `appendonly yes`, set by the steps in \
+                        docs/operate/servers.md#persistence, because an edit of its configuration \
+                        alone deletes its data at the next restart",
                 "server has lost all of its data, and is in quarantine"
             );
         }
@@ -133,8 +134,9 @@ pub(super) fn log_memory(server: &str, has_warned: &AtomicBool, state: &State) {
             Policy::NoEviction => Some("raise its maxmemory"),
             Policy::Volatile => None,
             Policy::AllKeys => Some(
-                "set its maxmemory-policy to volatile-lru as the guide `eviction` of redlock-core describes, because \
-                 a cache without TTLs would then make it refuse all new writes",
+                "set its maxmemory-policy to volatile-lru by the steps in \
+                 docs/operate/eviction.md#changing-the-policy, because a cache without TTLs would \
+                 then make it refuse all new writes",
             ),
         };
         reporter::warn!(

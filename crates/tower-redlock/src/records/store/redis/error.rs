@@ -13,7 +13,7 @@ use crate::BoxError;
 /// loses its data.
 pub(super) const NO_FILE: &str = "the Redis of `RedisRecords` reports no append-only file, so a \
     crash may lose records, and their requests would be handled again: turn the file on only by \
-    the steps of \"Persistence\" in the guide `servers` of redlock-core";
+    the steps in docs/operate/servers.md#persistence";
 
 /// The error of a call to Redis.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ impl Failure {
             ),
             "NOPERM" => refused(&format!(
                 "the Redis user lacks a permission ({cause}): grant those that \
-                 `tower_redlock::guide::redis_records` lists"
+                 docs/operate/records-in-redis.md#acl-permissions lists"
             )),
             "BUSY" | "CLUSTERDOWN" | "LOADING" | "MASTERDOWN" | "MISCONF" | "NOAUTH"
             | "NOREPLICAS" => {
@@ -106,8 +106,8 @@ impl Failure {
                 Kind::Unknown,
                 format!(
                     "a command of the store of records has failed in Redis ({cause}): if the user \
-                     lacks a permission, grant those that `tower_redlock::guide::redis_records` \
-                     lists"
+                     lacks a permission, grant those that \
+                     docs/operate/records-in-redis.md#acl-permissions lists"
                 ),
             ),
         }
@@ -117,8 +117,8 @@ impl Failure {
         let message = format!(
             "Redis has `maxmemory-policy {policy}`, so it may evict records, and their requests \
              would be handled again: set the policy to `noeviction` or `volatile-lru` by the steps \
-             of \"Changing the policy\" in the guide `eviction` of redlock-core, because a full \
-             server can then refuse all new writes"
+             in docs/operate/eviction.md#changing-the-policy, because a full server can then \
+             refuse all new writes"
         );
         Self::new(Kind::Refused, message)
     }

@@ -10,8 +10,7 @@ const SCRIPT_FIELDS: [&str; 2] = ["role:", "maxmemory"];
 
 const UNKNOWN_POLICY: &str = "`RedisRecords` can't check whether Redis evicts records, because \
     `INFO` is forbidden or has no `maxmemory_policy`: make sure that the policy is `noeviction` or \
-    `volatile-*`, and change it only by the steps of \"Changing the policy\" in the guide `eviction` \
-    of redlock-core";
+    `volatile-*`, and change it only by the steps in docs/operate/eviction.md#changing-the-policy";
 
 /// The reply to `INFO`. It is empty if the server forbids the command.
 #[derive(Default)]

@@ -14,7 +14,8 @@ use crate::store_call::{STORE_WAIT, no_answer};
 
 const DATABASE_FIX: &str = "the URL of `RedisRecords` has the parameter `db`, but only its path \
     may name the database, as in redis://host/3: if the service has records, first find their \
-    database by \"The URL\" in the guide `redis_records`, because it may not be that of `db`";
+    database by the steps in docs/operate/records-in-redis.md#if-the-url-has-a-db-parameter, \
+    because it may not be that of `db`";
 
 /// Connects to the server, and checks its settings.
 ///
