@@ -18,6 +18,10 @@ use crate::BoxError;
 /// access token may have expired between the attempts. Returning that 401 would wrongly suggest
 /// that nothing was done.
 ///
+/// The layer assumes that an attempt may have done the work, unless its response was a 429 with
+/// `Retry-After`, or a 503 with both `Retry-After` and problem details. Any other 503 may come from
+/// a proxy that has lost the real response.
+///
 /// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send
 /// it again with the same [`idempotency_key`](Self::idempotency_key).
 #[derive(Debug)]

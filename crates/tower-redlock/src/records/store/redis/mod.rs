@@ -71,6 +71,22 @@ const MAX_LOOKUPS: usize = 512;
 /// See [`docs/operate/records-in-redis.md`] for the required server settings and permissions, and
 /// for the behavior in failovers and clusters.
 ///
+/// # Checks of the server
+///
+/// Before a handler runs, the store checks that the server can keep its response. It notices a
+/// missing permission, a full server and a read-only replica at once. It reads the other settings
+/// from `INFO`, on each new connection and then once a second, so it can miss a change for up to a
+/// second. If the server evicts a record in that second, a retry of that request runs the handler
+/// again. If the server has just become a writable replica, the responses that the store writes to
+/// it in that second are lost.
+///
+/// If a server forbids `INFO` only inside scripts, the checks still work, but each takes two more
+/// round trips.
+///
+/// With `Unfinished::Rerun`, the store sends its first `HSET` only after the handler has run. It
+/// can notice a missing permission for that command beforehand only on Redis 7 or later, and on
+/// Valkey.
+///
 /// # Connections that fail or stall
 ///
 /// All requests share one connection, which the store replaces when necessary to follow a failover.
@@ -115,6 +131,32 @@ const MAX_LOOKUPS: usize = 512;
 /// The store ignores other fields. `version` and `expires_at` will keep their meaning in all later
 /// versions of the format. If a record has another `version`, the store neither decodes nor
 /// replaces it, and requests with its id get a 503 until the record expires.
+///
+/// ## Labels
+///
+/// An in-progress record has its [`Label`](crate::records::Label) in `headers`, as the line
+/// `redlock-label: TEXT\r\n`. The text has at most 127 bytes of UTF-8, and its control characters
+/// are escaped. The label of a request consists of its method and its route pattern, and with
+/// `log_requests` also of its caller and its path. The label of a call of `Once` consists of the
+/// name and the key. Labels need no migration: version 0.4.0 ignores a label, and erases it when it
+/// writes the in-progress record.
+///
+/// ## Records of `Once`
+///
+/// A [`Once`](crate::Once) uses the same keys and fields, so its records need no migration either.
+/// Their id is a hash of the tag `once`, the name and the key. Their `fingerprint` is one of two
+/// constants of 32 ASCII characters, by which a recovery task recognizes and skips them:
+///
+/// | the run | `state` | `fingerprint` | `body` |
+/// |---|---|---|---|
+/// | is in progress, or its process has crashed | `attempt` | `redlock once: the run has begun.` | the time at which it began |
+/// | has ended without a result | `attempt` | `redlock once: the run has ended.` | the time at which it ended |
+/// | has returned a value | `response` | `redlock once: the run has ended.` | the value as JSON |
+/// | has returned a value that can't be stored | `no-body` | `redlock once: the run has ended.` | empty |
+///
+/// A completed record of a `Once` has the `status` 200, and the header
+/// `content-type: application/vnd.redlock.once+json`. An in-progress record of a `Once` never
+/// expires.
 #[doc = redlock_core::manual_links!(
     "docs/operate/records-in-redis.md",
     "docs/operate/records-in-redis.md#when-the-store-leaves-the-old-primary",
@@ -310,6 +352,11 @@ impl RedisRecords {
     /// requests run the handler again. The prefix does not choose the server or the database.
     /// Before you move the locks to another server, database or prefix, read
     /// [`docs/operate/records-in-redis.md#when-the-locks-move`].
+    ///
+    /// The store logs a warning if it is used without having learned any prefix. If it has the
+    /// prefix of the locks, it also warns if it finds records under the prefix that the locks
+    /// probably had before a move to or from a cluster, such as `app:` for `{app}:`. It does not
+    /// search for such records if its server is a cluster.
     #[doc = redlock_core::manual_links!("docs/operate/records-in-redis.md#when-the-locks-move")]
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
@@ -333,7 +380,8 @@ impl RedisRecords {
     }
 
     /// Deletes the expired records now, and returns their number. A record is deleted only if it
-    /// has expired by the clocks of both this process and the server.
+    /// has expired by the clocks of both this process and the server. If the server lacks or
+    /// forbids the `TIME` command, the clock of this process decides alone.
     ///
     /// # Errors
     ///
