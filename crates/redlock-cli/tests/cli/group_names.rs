@@ -36,7 +36,7 @@ async fn doctor_warns_of_an_unnamed_group_only_beside_another_group_and_still_ex
 
         assert_eq!(report.code, Some(0), "{servers}: {report:?}");
         assert_eq!(
-            report.stdout.matches("Naming groups").count(),
+            report.stdout.matches("docs/operate/resharding.md#naming-groups").count(),
             warnings,
             "{servers}: {report:?}"
         );
@@ -60,7 +60,7 @@ async fn doctor_leads_to_a_move_if_the_servers_refuse_added_names() {
     })
     .await;
 
-    assert!(report.stdout.contains("follow \"Changing the servers\""), "{report:?}");
+    assert!(report.stdout.contains("docs/operate/servers.md#changing-the-servers"), "{report:?}");
 }
 
 /// Runs jobs that leave long holds.
@@ -82,7 +82,7 @@ async fn assert_held(redlock: &Redlock, name: &str) {
     }
 }
 
-/// Follows "Naming groups" of the guide, and then changes an address.
+/// Follows `docs/operate/resharding.md#naming-groups`, and then changes an address.
 async fn name_the_groups(safety: &str, ring: &str) {
     let fleet = Fleet::start(2).await;
     let urls = fleet.urls();

@@ -41,7 +41,7 @@ async fn each_constructor_refuses_a_server_without_a_required_file() {
     for records in each_constructor(&server.url(), Persistence::Required).await {
         let error = records.unwrap_err().to_string();
 
-        assert!(error.contains("\"Persistence\" in the guide `servers`"), "{error}");
+        assert!(error.contains("docs/operate/servers.md#persistence"), "{error}");
         assert!(error.contains("`Persistence::NotRequired`"), "{error}");
         assert!(!error.contains("appendonly"), "the bare setting deletes data: {error}");
     }

@@ -289,7 +289,7 @@ async fn a_database_in_a_parameter_is_refused_with_the_way_to_find_the_records()
     ] {
         let error = refusal_of(&format!("{tcp}{end}")).await;
 
-        assert!(error.contains("\"The URL\" in the guide `redis_records`"), "{end}: {error}");
+        assert!(error.contains("#if-the-url-has-a-db-parameter"), "{end}: {error}");
     }
 }
 
