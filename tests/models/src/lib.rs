@@ -1,7 +1,7 @@
 //! Models of the algorithm that are small enough to search all their states.
 //!
-//! [`cases`] lists the searches, and the [mistakes](mutant) that they must detect. `docs/model.md`
-//! explains the results and their limits.
+//! [`cases`] lists the searches, and the [mistakes](mutant) that they must detect.
+//! `docs/reference/verification.md#models` explains the results and their limits.
 //!
 //! - [`lease`] checks that no two clients hold a lock on three servers. Clocks run at different
 //!   rates, attempts are abandoned and repeated, releases arrive late, and leases are extended.
@@ -27,8 +27,8 @@
 //!   although the old owner of the slot may still accept writes. It also checks when a holder may
 //!   renew its lock after a new config epoch, and when an old epoch may be ignored.
 //! - [`names`] checks that a primary that is cut off grants no second lock if resolvers follow its
-//!   name in time, even if either primary restarts. The limit for resolvers in the guide to
-//!   failovers comes from this model.
+//!   name in time, even if either primary restarts. The limit for resolvers in
+//!   `docs/operate/failovers.md#how-fast-dns-has-to-be` comes from this model.
 //! - [`probes`] checks the same behind a fixed address, where only a new connection shows the
 //!   failover. Its locks need a proof that no replica has taken over.
 //! - [`canary`] and [`dates`] check the shortcut that lets unused servers skip their first

@@ -9,7 +9,7 @@ use redlock_outside::{Redis, block_on};
 
 #[test]
 fn locks_work_over_tls_with_an_installed_crypto_provider() {
-    // This is the line from the guide to the servers.
+    // This is the line from `docs/start/installation.md#the-tls-provider`.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let redis = Redis::start();
     let config = Config::servers([redis.tls()])

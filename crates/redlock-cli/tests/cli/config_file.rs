@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::{Ended, Running, SECRET, answered, ended};
 
-const GUIDE: &str = include_str!("../../../redlock-core/src/guide/servers.md");
+const GUIDE: &str = include_str!("../../../../docs/operate/configuration.md");
 
 const GROUPS: [&str; 3] = ["north", "south", "west"];
 

@@ -10,7 +10,7 @@ use tokio::process::Command;
 use self::Settings::{Moving, New, Old};
 use super::{Ended, answered, ended};
 
-const GUIDE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../redlock-core/src/guide/resharding.md");
+const GUIDE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/resharding.md");
 
 /// The length of a quarantine and of step 4. Tests have to act within both, even on a busy machine.
 const MAX_TTL: Duration = Duration::from_secs(10);

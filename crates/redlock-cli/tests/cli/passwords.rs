@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 const README: &str = include_str!("../../../../deploy/README.md");
 const SHIPPED: &str = include_str!("../../../../deploy/redis/users.acl");
 const OF_COMPOSE: &str = include_str!("../../../../deploy/docker/users.acl");
-const GUIDE: &str = include_str!("../../../redlock-core/src/guide/servers.md");
+const GUIDE: &str = include_str!("../../../../docs/operate/security.md");
 
 /// Starts a server on a socket in `folder`. The test kit would not read the users from a file.
 fn start(folder: &Path, users: &str) -> Child {

@@ -150,7 +150,7 @@ async fn provision_opens_new_servers_once() {
     }
 }
 
-/// The steps of the guide `one_server`.
+/// The steps of `docs/operate/resharding.md#from-one-server-to-three`.
 #[tokio::test]
 async fn locks_move_from_one_server_to_three() {
     let old = Fleet::start(1).await;

@@ -1,4 +1,4 @@
-//! The files for scheduled jobs in `deploy/`, and the crontab of the README.
+//! The files for scheduled jobs in `deploy/`, and the crontab of the README and the guide.
 
 use std::fs;
 use std::path::Path;
@@ -18,6 +18,7 @@ const TIMER: &str = include_str!("../../../../deploy/systemd/nightly-report.time
 const REDIS_SERVER: &str =
     include_str!("../../../../deploy/systemd/redis-server.service.d/locks.conf");
 const README: &str = include_str!("../../README.md");
+const GUIDE: &str = include_str!("../../../../docs/operate/cli.md");
 
 /// The longest time to live in these tests. It is shorter than the `--min-hold` of the files.
 const MAX_TTL: &str = "10s";
@@ -275,12 +276,14 @@ fn schedulers_start_the_job_within_two_fifths_of_min_hold() {
 }
 
 #[test]
-fn the_readme_has_the_crontab_that_is_tested() {
+fn the_readme_and_the_guide_have_the_crontab_that_is_tested() {
     let crontab = CRONTAB.replace("{{prefix}}", "locks:");
-    let mut variables = crontab.lines().filter(|line| line.starts_with("REDLOCK_"));
+    let variables = crontab.lines().filter(|line| line.starts_with("REDLOCK_"));
     assert!(variables.clone().any(|line| line.starts_with("REDLOCK_KEY_PREFIX=")));
-    assert!(variables.all(|line| README.contains(&format!("\n{line}\n"))));
-
     let (_, command) = cron_line();
-    assert!(README.contains(&format!("\n0 3 * * * {command}\n")), "{command}");
+
+    for page in [README, GUIDE] {
+        assert!(variables.clone().all(|line| page.contains(&format!("\n{line}\n"))));
+        assert!(page.contains(&format!("\n0 3 * * * {command}\n")), "{command}");
+    }
 }

@@ -33,7 +33,7 @@ fn the_router_of_this_test_is_that_of_the_guide() {
         lines.take_while(|line| !line.is_empty()).collect()
     }
 
-    let page = include_str!("../../../../crates/tower-redlock/src/guide/payment_service.md");
+    let page = include_str!("../../../../docs/once/payment-service.md");
 
     let printed = router(page);
 

@@ -37,7 +37,7 @@ fn form_key(_: &Parts, body: &Bytes) -> Option<String> {
 // The recipe ends.
 
 // The recipe begins.
-/// A refusal does not tell whether an earlier submission was paid, so the page offers no retry.
+/// A rejection does not tell whether an earlier submission was paid, so the page offers no retry.
 fn refusal_page(rejection: &Rejection) -> (StatusCode, Html<&'static str>) {
     let page = r#"<!doctype html>
         <title>Check your orders</title>
@@ -156,7 +156,7 @@ async fn double_click(app: &Router, provider: &Provider, cookie: &str) -> Respon
 
 #[test]
 fn the_guide_has_the_code_that_is_tested() {
-    let guide = include_str!("../../../../crates/tower-redlock/src/guide/existing_application.md");
+    let guide = include_str!("../../../../docs/integrate/existing-application.md");
     recipe::assert_printed(guide, include_str!("main.rs"));
 }
 

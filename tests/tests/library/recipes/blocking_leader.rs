@@ -1,4 +1,4 @@
-//! The recipe "Blocking work" of the guide to leader election.
+//! The recipe of `docs/once/leader-election.md#blocking-work`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -66,6 +66,6 @@ async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_it
 
 #[test]
 fn the_guide_prints_the_tested_recipe() {
-    let guide = include_str!("../../../../crates/redlock-core/src/guide/leader_election.md");
+    let guide = include_str!("../../../../docs/once/leader-election.md");
     assert_printed(guide, include_str!("blocking_leader.rs"));
 }

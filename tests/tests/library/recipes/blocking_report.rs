@@ -1,4 +1,4 @@
-//! The recipe for blocking work in "The end of the process".
+//! The recipe of `docs/operate/shutdown.md#blocking-work`.
 
 use std::time::Duration;
 
@@ -39,6 +39,6 @@ async fn a_blocking_report_that_hangs_keeps_its_key_for_an_hour_and_no_longer() 
 
 #[test]
 fn the_guide_prints_the_tested_recipe() {
-    let guide = include_str!("../../../../crates/redlock-core/src/guide/timing.md");
+    let guide = include_str!("../../../../docs/operate/shutdown.md");
     assert_printed(guide, include_str!("blocking_report.rs"));
 }

@@ -1,4 +1,4 @@
-//! The first recipe of the guide to leader election.
+//! The first recipe of `docs/once/leader-election.md`.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -131,6 +131,6 @@ async fn an_aborted_mailer_frees_its_key_at_once() {
 
 #[test]
 fn the_guide_prints_the_tested_recipe() {
-    let guide = include_str!("../../../../crates/redlock-core/src/guide/leader_election.md");
+    let guide = include_str!("../../../../docs/once/leader-election.md");
     assert_printed(guide, include_str!("election.rs"));
 }

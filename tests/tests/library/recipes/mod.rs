@@ -1,5 +1,5 @@
-//! The recipes in the guides of the core, as they are printed, with work that fails, panics or
-//! hangs.
+//! The recipes of the manual that need no HTTP, as they are printed, with work that fails, panics
+//! or hangs.
 //!
 //! Each test runs all its tasks on one thread, so the work and the log are thread-local.
 

@@ -1,4 +1,4 @@
-//! The recipe "At most N at a time".
+//! The recipe of `docs/locks/sharing.md#semaphores-at-most-n-at-a-time`.
 
 use std::time::Duration;
 
@@ -37,6 +37,6 @@ async fn five_calls_that_fail_panic_or_hang_leave_a_permit_for_a_slow_call() {
 
 #[test]
 fn the_guide_prints_the_tested_recipe() {
-    let guide = include_str!("../../../../crates/redlock-core/src/guide/sharing.md");
+    let guide = include_str!("../../../../docs/locks/sharing.md");
     assert_printed(guide, include_str!("permits.rs"));
 }

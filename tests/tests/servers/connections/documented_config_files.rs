@@ -11,7 +11,7 @@ use redlock_tests::{Fleet, RedisServer, provision};
 const REDIS_CONF: &str = include_str!("../../../../deploy/redis/redis.conf");
 const TLS_CONF: &str = include_str!("../../../../deploy/redis/tls.conf");
 const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
-const GUIDE: &str = include_str!("../../../../crates/redlock-core/src/guide/servers.md");
+const GUIDE: &str = include_str!("../../../../docs/operate/security.md");
 
 fn as_locker(url: String) -> Server {
     Server::from(url).username("locker").auth("change-me")

@@ -1,4 +1,4 @@
-//! What one instance of a service costs a server, as `docs/capacity.md` states it.
+//! What one instance of a service costs a server, as `docs/operate/capacity.md` states it.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 use super::settings;
 
 /// The ACL line in the documentation.
-const DOCUMENTED: &str = include_str!("../../../../crates/redlock-core/src/guide/servers.md");
+const DOCUMENTED: &str = include_str!("../../../../docs/operate/security.md");
 
 fn rights() -> Vec<&'static str> {
     let line = DOCUMENTED.lines().find(|line| line.starts_with("user locker")).unwrap();

@@ -2,7 +2,7 @@
 
 use redlock_tests::{HANG, RedisServer, eventually};
 
-const GUIDE: &str = include_str!("../../../../crates/redlock-core/src/guide/servers.md");
+const GUIDE: &str = include_str!("../../../../docs/operate/servers.md");
 
 const KEYS: usize = 200;
 

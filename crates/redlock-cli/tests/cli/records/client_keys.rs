@@ -10,7 +10,7 @@ use tokio::process::Command;
 use super::{PREFIX, Shop};
 use crate::{Ended, ended};
 
-const GUIDE: &str = include_str!("../../../../tower-redlock/src/guide/interrupted_requests.md");
+const GUIDE: &str = include_str!("../../../../../docs/operate/reconciling.md");
 
 const UUID: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 

@@ -1,4 +1,4 @@
-//! The recipe "About once an hour" of the guide to scheduled jobs.
+//! The recipe of `docs/once/scheduled-jobs.md#an-hourly-job-on-any-instance`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

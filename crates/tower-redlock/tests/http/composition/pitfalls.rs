@@ -1,4 +1,5 @@
-//! The mistakes that the guides to keys and to placement describe, each beside its fix.
+//! The mistakes that `docs/locks/keys.md` and `docs/locks/middleware.md` describe, each beside its
+//! fix.
 
 use std::convert::Infallible;
 use std::sync::Arc;

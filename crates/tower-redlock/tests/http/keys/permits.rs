@@ -194,7 +194,7 @@ async fn a_request_with_an_idempotency_key_runs_alone_whatever_the_permits() {
     assert_eq!(first.await.unwrap().status(), StatusCode::OK);
 }
 
-/// The advice of the guide, "Permits for all tenants together".
+/// The advice of `docs/locks/sharing.md#one-limit-for-all-tenants`.
 #[tokio::test]
 async fn tenants_share_permits_only_if_the_permit_layer_has_no_tenant() {
     let tenant = |parts: &Parts| parts.headers["tenant"].to_str().unwrap().to_owned();

@@ -235,7 +235,7 @@ async fn terminate() {
 
 #[test]
 fn the_docs_print_the_code_of_the_example() {
-    let guide = include_str!("../../../src/guide/grpc.md");
+    let guide = include_str!("../../../../../docs/integrate/grpc.md");
     let part = |start: &str, end: &str| {
         let example = include_str!("../../../examples/tonic.rs");
         let rest = &example[example.find(start).unwrap()..];
@@ -625,7 +625,7 @@ async fn complete(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     // The recipe begins.
     let call = once.recovery().lock(&id).await?.ok_or("not interrupted")?;
-    // Look for the charge, and book it in your database.
+    // Look for the charge, and record it in your database.
     let mut body = vec![0]; // uncompressed
     body.extend(u32::try_from(receipt.encoded_len())?.to_be_bytes());
     receipt.encode(&mut body)?;

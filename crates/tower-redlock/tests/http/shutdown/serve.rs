@@ -213,7 +213,7 @@ async fn a_repeated_signal_stops_a_handler_that_does_not_end() {
 async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configuration() {
     own_process!();
 
-    let guide = include_str!("../../../../redlock-core/src/guide/scheduled_jobs.md");
+    let guide = include_str!("../../../../../docs/once/scheduled-jobs.md");
     assert_printed(guide, include_str!("serve.rs"));
 
     let config = Config::memory().build().unwrap();

@@ -21,7 +21,7 @@ use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 use crate::support::send;
 
-const GUIDE: &str = include_str!("../../../src/guide/keys.md");
+const GUIDE: &str = include_str!("../../../../../docs/locks/late-writes.md");
 
 /// A time limit that only a jump of the clock reaches.
 const LIMIT: Duration = HANG.saturating_mul(2);
@@ -53,6 +53,7 @@ impl Check {
     /// The load takes the id and the token. The write takes the value, the id, and the version or
     /// the token.
     fn statements(self) -> [String; 2] {
+        let (versions, fences) = GUIDE.split_once("\n## Fencing tokens\n").unwrap();
         let select =
             |write: &str| ["SELECT spent FROM accounts WHERE id = $1".into(), write.into()];
         match self {
@@ -60,10 +61,9 @@ impl Check {
             Self::FenceOnlyInWrite => {
                 select("UPDATE accounts SET spent = $1, fence = $3 WHERE id = $2 AND fence <= $3")
             }
-            Self::Version | Self::VersionInTransaction => printed(GUIDE),
+            Self::Version | Self::VersionInTransaction => printed(versions),
             Self::Fence => {
-                let page = include_str!("../../../../redlock-core/src/guide/default_mode.md");
-                let [load, write] = printed(&page.replace("balance", "spent"));
+                let [load, write] = printed(&fences.replace("balance", "spent"));
                 [
                     load.replace("$id", "$1").replace("$token", "$2"),
                     write.replace("$spent", "$1").replace("$id", "$2").replace("$token", "$3"),

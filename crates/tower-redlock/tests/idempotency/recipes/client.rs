@@ -1,4 +1,4 @@
-//! The client of the guide to retries.
+//! The client of `docs/once/client.md`.
 
 use std::error::Error;
 use std::future::pending;
@@ -56,7 +56,7 @@ fn the_guide_has_the_client_that_is_tested() {
         .replace("(url)", "(\"https://payments.example.com/payments\")")
         .replace(".no_proxy()", "")
         .replace("after_the_headers(&response);", "");
-    assert_printed(include_str!("../../../src/guide/client.md"), &tested);
+    assert_printed(include_str!("../../../../../docs/once/client.md"), &tested);
 }
 
 /// Pays at a service that drops the first connection, and sends only `response` on the second.

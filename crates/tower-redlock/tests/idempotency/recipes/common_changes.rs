@@ -1,4 +1,4 @@
-//! The table "Common changes" of the `placement` guide. Each test runs the code of one row.
+//! The table of `docs/locks/middleware.md#common-settings`. Each test runs the code of one row.
 
 use std::error::Error;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tower_redlock::{LockScope, RedlockLayer};
 use super::{faulty, status_of};
 use crate::support::{send, text};
 
-const MORE_KEYS: &str = include_str!("../../../src/guide/more_keys.md");
-const PLACEMENT: &str = include_str!("../../../src/guide/placement.md");
+const KEYS: &str = include_str!("../../../../../docs/locks/keys.md");
+const MIDDLEWARE: &str = include_str!("../../../../../docs/locks/middleware.md");
 const SOURCE: &str = include_str!("common_changes.rs");
 
 // The recipe begins.
@@ -59,7 +59,7 @@ fn app(layer: RedlockLayer) -> Router {
 #[test]
 fn each_row_of_the_table_has_the_code_that_is_tested() {
     let without_spaces = |code: &str| code.split_whitespace().collect::<String>();
-    let (_, table) = PLACEMENT.split_once("| to | write |\n|---|---|\n").unwrap();
+    let (_, table) = MIDDLEWARE.split_once("| to | write |\n|---|---|\n").unwrap();
 
     let rows: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
     assert_eq!(rows.len(), 6);
@@ -70,7 +70,7 @@ fn each_row_of_the_table_has_the_code_that_is_tested() {
         assert!(without_spaces(SOURCE).contains(&without_spaces(&code)), "no test runs {code}");
     }
 
-    assert_printed(MORE_KEYS, SOURCE);
+    assert_printed(KEYS, SOURCE);
 }
 
 #[tokio::test(start_paused = true)]

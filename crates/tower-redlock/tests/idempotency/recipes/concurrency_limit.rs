@@ -1,4 +1,4 @@
-//! The recipe of "Concurrency limits" for a route with idempotency keys and a lock.
+//! The recipe of `docs/locks/overload.md` for a route with idempotency keys and a lock.
 
 use std::convert::Infallible;
 
@@ -110,7 +110,7 @@ async fn retries_after_crash(order: Order) -> Vec<StatusCode> {
 
 #[test]
 fn the_guide_has_the_order_of_layers_that_is_tested() {
-    let guide = include_str!("../../../src/guide/placement.md");
+    let guide = include_str!("../../../../../docs/locks/overload.md");
     assert_printed(guide, include_str!("concurrency_limit.rs"));
 }
 

@@ -1,4 +1,5 @@
-//! The recipe of "Transactions" for a middleware that can't begin its transaction.
+//! The recipe of `docs/locks/middleware.md#a-failed-begin`, for a middleware that can't begin its
+//! transaction.
 
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
@@ -59,7 +60,7 @@ fn failing(step: &str) -> Builder {
 #[test]
 fn the_guide_has_the_failed_begin_that_is_tested() {
     assert_printed(
-        include_str!("../../../src/guide/placement.md"),
+        include_str!("../../../../../docs/locks/middleware.md"),
         include_str!("failed_begin.rs"),
     );
 }

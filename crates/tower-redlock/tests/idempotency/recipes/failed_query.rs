@@ -1,4 +1,4 @@
-//! The recipe of "Charging once" for an error that precedes all work.
+//! The recipe of `docs/once/idempotency-keys.md#allow-a-retry-after-an-early-error`.
 
 use std::cell::Cell;
 
@@ -54,7 +54,7 @@ async fn pay_and_retry(step: &'static str) -> [u16; 2] {
 
 #[test]
 fn the_guide_has_the_failed_query_that_is_tested() {
-    let guide = include_str!("../../../src/guide/charging_once.md");
+    let guide = include_str!("../../../../../docs/once/idempotency-keys.md");
     assert_printed(guide, include_str!("failed_query.rs"));
 }
 

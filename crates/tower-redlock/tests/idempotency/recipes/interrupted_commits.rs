@@ -1,5 +1,5 @@
-//! The recipe "Lock, then load" of the guide to keys on PostgreSQL, with a fault during the commit
-//! of its write. No retry may book the request again.
+//! The recipe of `docs/locks/keys.md#lock-then-load` on PostgreSQL, with a fault during the commit
+//! of its write. No retry may record the request again.
 
 use std::{env, thread};
 

@@ -1,4 +1,4 @@
-//! "Replacing your own keys" of the guide to an existing application: the versions of a service
+//! The steps of `docs/integrate/replacing-idempotency-keys.md`: the versions of a service
 //! before, during and after the switch, side by side on one PostgreSQL.
 
 use std::time::Duration;
@@ -125,7 +125,7 @@ async fn pay(
     // Your code, unchanged: it looks the key up in your table, pays, and writes the key.
     match state.pay_once(&headers, &body).await {
         Ok(receipt) => receipt.into_response(),
-        // This attempt has done nothing, so the retry may run the handler again.
+        // This run has done nothing, so the retry may run the handler again.
         Err(error @ (ApiError::InProgress | ApiError::KeyReused | ApiError::LookupFailed)) => {
             record.discard(error.into_response())
         }
@@ -248,7 +248,7 @@ async fn assert_receipt(response: Response) {
 
 #[test]
 fn the_guide_has_the_handler_that_is_tested() {
-    let guide = include_str!("../../../src/guide/existing_application.md");
+    let guide = include_str!("../../../../../docs/integrate/replacing-idempotency-keys.md");
     assert_printed(guide, include_str!("own_keys.rs"));
 }
 

@@ -1,4 +1,4 @@
-//! "Replacing your own keys" of the guide to an existing application, for a service whose own
+//! The steps of `docs/integrate/replacing-idempotency-keys.md`, for a service whose own
 //! middleware keeps its keys in Redis.
 
 use std::sync::Arc;
@@ -197,7 +197,7 @@ async fn post_message_and(app: &Router, then: &str) -> Response {
 
 #[test]
 fn the_guide_has_the_layer_that_is_tested() {
-    let guide = include_str!("../../../src/guide/existing_application.md");
+    let guide = include_str!("../../../../../docs/integrate/replacing-idempotency-keys.md");
     assert_printed(guide, include_str!("own_middleware.rs"));
 }
 

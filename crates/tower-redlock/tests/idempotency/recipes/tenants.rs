@@ -1,4 +1,5 @@
-//! The callers for tenants and guests from the guide to callers, and the steps that change a caller.
+//! The callers for tenants and guests from `docs/once/callers.md`, and the steps that change a
+//! caller.
 
 use axum::Router;
 use http::{Request, request::Parts};
@@ -54,7 +55,7 @@ async fn pay(app: &Router, path: &str, company: u64, user: u64) -> String {
 
 #[test]
 fn the_guide_has_the_caller_that_is_tested() {
-    let guide = include_str!("../../../src/guide/without_caller.md");
+    let guide = include_str!("../../../../../docs/once/callers.md");
     assert_printed(guide, include_str!("tenants.rs"));
 }
 

@@ -1,4 +1,5 @@
-//! The recipe "Write the record together with the work" of the guide to interrupted requests.
+//! The recipe of
+//! `docs/once/unknown-outcomes.md#commit-the-work-and-the-response-in-one-transaction`.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -91,7 +92,7 @@ async fn open(file: SqliteConnectOptions) -> (SqlitePool, SqlRecords) {
 
 #[test]
 fn the_guide_has_the_transaction_that_is_tested() {
-    let guide = include_str!("../../../src/guide/interrupted_requests.md");
+    let guide = include_str!("../../../../../docs/once/unknown-outcomes.md");
     assert_printed(guide, include_str!("transaction.rs"));
 }
 

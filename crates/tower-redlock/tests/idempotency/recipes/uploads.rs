@@ -38,7 +38,7 @@ fn upload(seconds: usize) -> Body {
 
 #[test]
 fn the_guide_has_the_code_that_is_tested() {
-    let guide = include_str!("../../../src/guide/existing_application.md");
+    let guide = include_str!("../../../../../docs/integrate/existing-application.md");
     assert_printed(guide, include_str!("uploads.rs"));
 }
 

@@ -1,4 +1,4 @@
-//! The recipe of the guide to webhooks.
+//! The recipe of `docs/once/webhooks.md`.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -29,7 +29,7 @@ use crate::{Work, is_replayed, send};
 fn stripe(redlock: Redlock, records: impl RecordStore) -> Result<Router, LockError> {
     let once = IdempotencyLayer::new(redlock, records)
         .webhooks(EventId::field("id"))
-        .wait(Duration::from_secs(10)) // events of one object take turns
+        .wait(Duration::from_secs(15)) // events of one object take turns
         .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
     let app = Router::new().route("/stripe", post(handle)).route_layer(once);
     Ok(app.route_layer(from_fn(check_signature))) // the last layer runs first
@@ -144,7 +144,10 @@ async fn deliver_together(
 
 #[test]
 fn the_guide_has_the_webhook_that_is_tested() {
-    assert_printed(include_str!("../../../src/guide/webhooks.md"), include_str!("webhook.rs"));
+    assert_printed(
+        include_str!("../../../../../docs/once/webhooks.md"),
+        include_str!("webhook.rs"),
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -603,7 +603,7 @@ async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
 async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let docs = include_str!("../../../src/guide/redis_records.md");
+    let docs = include_str!("../../../../../docs/operate/records-in-redis.md");
     let permissions = docs.lines().find_map(|line| line.strip_prefix('~')).unwrap();
     let server = RedisServer::options()
         .config("appendonly", "yes")

@@ -82,7 +82,7 @@ async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are
     }
 }
 
-/// The procedure of the guide's section "When the locks move".
+/// The procedure of `docs/operate/records-in-redis.md#when-the-locks-move`.
 #[tokio::test]
 async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
     needs(Optional::Redis7);

@@ -1,4 +1,4 @@
-//! The recipe "Answer with a 202" of the guide to interrupted requests.
+//! The recipe of `docs/once/unknown-outcomes.md#answering-slow-payments-with-202-accepted`.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ async fn status(Path(reference): Path<String>) -> Result<String, StatusCode> {
 
 #[test]
 fn the_guide_has_the_202_that_is_tested() {
-    let guide = include_str!("../../../../src/guide/interrupted_requests.md");
+    let guide = include_str!("../../../../../../docs/once/unknown-outcomes.md");
     assert_printed(guide, include_str!("handler.rs"));
     assert_printed(guide, include_str!("mod.rs"));
 }

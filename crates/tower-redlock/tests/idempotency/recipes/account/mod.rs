@@ -1,4 +1,4 @@
-//! The recipe "Lock, then load" of the guide to keys, on PostgreSQL and a real lock server.
+//! The recipe of `docs/locks/keys.md#lock-then-load`, on PostgreSQL and a real lock server.
 
 use axum::{Router, routing::post};
 use futures_util::future::join_all;
@@ -25,7 +25,10 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 
 #[test]
 fn the_guide_has_the_account_that_is_tested() {
-    assert_printed(include_str!("../../../../src/guide/keys.md"), include_str!("printed.rs"));
+    assert_printed(
+        include_str!("../../../../../../docs/locks/keys.md"),
+        include_str!("printed.rs"),
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The program of the guide "A complete payment service".
+//! The program of `docs/once/payment-service.md`.
 
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod lookup;
@@ -6,4 +6,15 @@ mod lookup;
 mod service;
 mod stand_in;
 
-const GUIDE: &str = include_str!("../../../../src/guide/payment_service.md");
+use redlock_tests::assert_printed;
+
+const GUIDE: &str = include_str!("../../../../../../docs/once/payment-service.md");
+
+#[test]
+fn the_page_on_unknown_outcomes_quotes_the_handler_of_this_program() {
+    let page = include_str!("../../../../../../docs/once/unknown-outcomes.md");
+    let (_, rest) = page.split_once("```rust,ignore\n").unwrap();
+    let (excerpt, _) = rest.split_once("```").unwrap();
+
+    assert_printed(GUIDE, excerpt);
+}

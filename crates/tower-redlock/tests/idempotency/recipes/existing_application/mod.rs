@@ -1,5 +1,6 @@
-//! "Add it to your handler" and the guide to an existing application, as they are printed. The
-//! service runs in separate processes, on real Redis and PostgreSQL.
+//! The code of `docs/once/idempotency-keys.md#add-it-to-your-handler` and
+//! `docs/integrate/existing-application.md`, as it is printed. The service runs in separate
+//! processes, on real Redis and PostgreSQL.
 
 mod application;
 
@@ -30,9 +31,9 @@ use crate::support::Client;
 /// The variables of a process of the service: its server, and the URL of its database.
 const VARIABLES: [&str; 2] = ["BANK_SERVER", "BANK_DATABASE"];
 
-/// The server of "Charging once".
+/// The server of `docs/once/idempotency-keys.md#start-the-service`.
 const SERVE: &str = "serve";
-/// The server of "An existing application".
+/// The server of `docs/operate/shutdown.md#your-own-shutdown-signal`.
 const SERVE_WITH_OWN_SIGNAL: &str = "serve with own signal";
 /// The server that the bank had before.
 const AXUM_SERVE: &str = "axum::serve";
@@ -229,8 +230,9 @@ impl Instance {
 #[test]
 fn the_guides_have_the_code_that_is_tested() {
     let guides = [
-        include_str!("../../../../src/guide/charging_once.md"),
-        include_str!("../../../../src/guide/existing_application.md"),
+        include_str!("../../../../../../docs/once/idempotency-keys.md"),
+        include_str!("../../../../../../docs/integrate/existing-application.md"),
+        include_str!("../../../../../../docs/operate/shutdown.md"),
     ];
     assert_printed(&guides.concat(), include_str!("printed.rs"));
 }

@@ -1,4 +1,4 @@
-// The code of "Add it to your handler" and of the guide to an existing application.
+// The code of `docs/once/idempotency-keys.md` and `docs/integrate/existing-application.md`.
 
 // The recipe begins.
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn authenticate(user: AuthUser, mut request: Request, next: Next) -> Respo
     next.run(request).await
 }
 
-/// Turns a layer's refusal into your error type. Keep the status: it tells clients whether to retry.
+/// Converts a rejection to your error type. Keep the status: it tells clients whether to retry.
 fn api_error(rejection: &Rejection) -> ApiError {
     ApiError::new(rejection.status(), rejection.code(), rejection.detail())
 }
@@ -34,7 +34,7 @@ fn app(state: AppState, redlock: &Redlock, records: SqlRecords) -> Result<Router
         .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone())) // users share no responses
-        .wait(Duration::from_secs(15)) // a retry waits for its running first attempt
+        .wait(Duration::from_secs(15)) // a retry waits for the first request to finish
         .log_requests(true) // paths and callers are logged, so they must hold no secret
         .on_rejection(api_error)
         .keep_for(Duration::MAX); // never forget a withdrawal

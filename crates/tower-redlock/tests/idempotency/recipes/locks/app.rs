@@ -5,7 +5,7 @@ fn app(config: Config) -> Router {
     let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
     Router::new()
         .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account))
+        .route_layer(RedlockLayer::new(config, account))
         .route("/health", get("ok")) // after the layer, so it is not locked
 }
 // The recipe ends.

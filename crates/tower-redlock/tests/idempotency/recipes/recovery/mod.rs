@@ -50,7 +50,7 @@ async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCod
     }
     // The recipe ends.
     // The recipe begins.
-    // The provider may have decided on an interrupted attempt already.
+    // If an earlier run was interrupted, the provider may already have its charge.
     let earlier = match record.unfinished_since() {
         Some(since) => provider::find(reference, cents, since).await?,
         None => None,
@@ -112,7 +112,7 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
 #[test]
 fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
     let pages = [
-        include_str!("../../../../src/guide/payment_service.md"),
+        include_str!("../../../../../../docs/once/payment-service.md"),
         include_str!("../../../../src/idempotency/recovery.rs"),
     ];
     assert_printed(&pages.concat(), include_str!("mod.rs"));
@@ -417,7 +417,7 @@ async fn two_shops_send_the_same_reference_unless_one_names_its_service() {
     }
 }
 
-/// "Charging once" warns of this.
+/// `docs/once/idempotency-keys.md` warns of this.
 #[tokio::test(start_paused = true)]
 async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
     let mut shop = Shop::new();

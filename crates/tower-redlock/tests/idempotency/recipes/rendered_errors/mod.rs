@@ -62,7 +62,7 @@ async fn call(app: &Router, fault: &str) -> Response {
 
 #[test]
 fn the_guide_has_the_code_that_is_tested() {
-    let guide = include_str!("../../../../src/guide/existing_application.md");
+    let guide = include_str!("../../../../../../docs/integrate/existing-application.md");
     assert_printed(guide, include_str!("printed.rs"));
 }
 
