@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.4.0
+      placeholder: tower-redlock 0.5.0
     validations:
       required: true
 

@@ -17,6 +17,8 @@
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
+#[cfg(doctest)]
+mod manual;
 pub mod testkit;
 pub mod verify;
 
