@@ -1,6 +1,5 @@
-//! The Markdown files name tests, files and headings that exist.
+//! Links lead to files and headings that exist, and each page of the manual is listed and tested.
 
-use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -102,57 +101,81 @@ fn references_in_markdown_are_defined_in_their_file() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-#[test]
-fn the_tests_that_the_cases_name_exist() {
-    let sources = files("rs");
-    let functions = sources.iter().flat_map(|(_, text)| text.split("fn ").skip(1));
-    let names: HashSet<_> = functions.filter_map(|rest| rest.split(['(', '<']).next()).collect();
-    let cases = fs::read_to_string(root().join("docs/cases.md")).unwrap();
-
-    let tables = cases.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit(" | ").next());
-    let tests: Vec<_> = tables.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    assert!(!tests.is_empty(), "docs/cases.md names no test");
-    let missing: Vec<_> = tests.into_iter().filter(|name| !names.contains(name)).collect();
-    assert!(missing.is_empty(), "{missing:?}");
+/// Returns the paths and texts of the shell scripts, which have no extension.
+fn scripts() -> Vec<(PathBuf, String)> {
+    let mut scripts = Vec::new();
+    for folder in ["scripts", ".ci"] {
+        for entry in fs::read_dir(root().join(folder)).unwrap() {
+            let path = entry.unwrap().path();
+            let text = fs::read_to_string(&path).unwrap();
+            scripts.push((path, text));
+        }
+    }
+    scripts
 }
 
-/// Returns the name at the start of the text, and the rest.
-fn split_name(text: &str) -> (&str, &str) {
-    let end = text.find(|char: char| !char.is_alphanumeric() && !"-_".contains(char));
-    text.split_at(end.unwrap_or(text.len()))
+/// Returns each path of a page of the manual in the text, with its heading if it has one.
+fn named_pages(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|char: char| !char.is_alphanumeric() && !"/-_.#".contains(char));
+    let paths = words.filter_map(|word| Some(&word[word.find("docs/")?..]));
+    paths.map(|path| path.trim_end_matches('.')).filter(|path| path.contains(".md"))
 }
 
-/// Rustdoc checks the module of a link such as `crate::guide::servers#downtime`, but not its
-/// heading.
+/// Comments, messages and the API docs name pages by their paths, which no compiler checks.
 #[test]
-fn links_from_the_libraries_to_guides_lead_to_headings() {
-    let core = root().join("crates/redlock-core");
-    let tower = root().join("crates/tower-redlock");
+fn paths_of_the_manual_in_other_files_lead_to_pages_and_headings() {
+    let mut sources = [files("rs"), files("lua"), files("conf"), scripts()].concat();
+    sources.retain(|(file, _)| !file.starts_with(root().join("tests/data")));
+    let readme = root().join("README.md");
     let mut checked = 0_usize;
     let mut faults = Vec::new();
 
-    for (file, text) in files("rs") {
-        if !file.starts_with(&core) && !file.starts_with(&tower) {
-            continue;
-        }
-        for (start, found) in text.match_indices("guide::") {
-            let (before, link) = text.split_at(start);
-            let (guide, rest) = split_name(link.trim_start_matches(found));
-            let Some(rest) = rest.strip_prefix('#') else { continue };
-            let (heading, _) = split_name(rest);
-            // Both libraries have a guide `testing`, so the path decides which one is meant.
-            let is_of_core = file.starts_with(&core) || before.ends_with("redlock_core::");
-            let library = if is_of_core { &core } else { &tower };
-            let target = format!("{guide}.md#{heading}");
-            if let Some(fault) = fault(&library.join("src/guide/mod.rs"), &target) {
-                faults.push(format!("{}: {fault}: guide::{guide}#{heading}", file.display()));
+    for (file, text) in &sources {
+        for path in named_pages(text) {
+            if let Some(fault) = fault(&readme, path) {
+                faults.push(format!("{}: {fault}: {path}", file.display()));
             }
             checked += 1;
         }
     }
 
-    assert!(checked > 0, "no link to a heading of a guide was found");
+    assert!(checked > 0, "no path of a page was found");
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+/// Returns the texts of the manual's pages, with their paths relative to its folder.
+fn pages() -> Vec<(String, String)> {
+    let folder = root().join("docs");
+    let mut pages = Vec::new();
+    for (file, text) in files("md") {
+        if let Ok(page) = file.strip_prefix(&folder) {
+            pages.push((page.display().to_string(), text));
+        }
+    }
+    pages
+}
+
+/// mdBook silently leaves out a page that the summary does not list.
+#[test]
+fn each_page_of_the_manual_is_in_the_summary() {
+    let summary = fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
+
+    for (page, _) in pages() {
+        let is_listed = links(&summary).any(|link| link == page);
+        assert!(is_listed || page == "SUMMARY.md", "add {page} to docs/SUMMARY.md");
+    }
+}
+
+#[test]
+fn each_page_of_the_manual_with_a_rust_example_is_a_doctest() {
+    let doctests = fs::read_to_string(root().join("tests/src/manual.rs")).unwrap();
+    let is_compiled = |line: &str| line.trim().starts_with("```rust") && !line.contains("ignore");
+
+    for (page, text) in pages() {
+        if text.lines().any(is_compiled) {
+            assert!(doctests.contains(&page), "add {page} to tests/src/manual.rs");
+        }
+    }
 }
 
 /// A service and a job that are copied from two pages exclude each other only with the same prefix.
