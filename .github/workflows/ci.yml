@@ -55,6 +55,11 @@ jobs:
         uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
+      - name: Install mdBook
+        if: matrix.stage == 'lint'
+        uses: taiki-e/install-action@v2
+        with:
+          tool: mdbook
       - name: Allow the sandbox of Chromium
         # Ubuntu denies user namespaces to programs without an AppArmor profile.
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0

@@ -72,6 +72,7 @@ fn binstall_finds_the_program_in_the_archive_of_each_released_target() {
 
         assert!(files.lines().any(|file| file == program), "{program} is not among\n{files}");
         assert!(files.lines().any(|file| file.ends_with("/notices/crates.txt")), "{files}");
+        assert!(files.lines().any(|file| file.ends_with("/docs/operate/cli.md")), "{files}");
     }
 }
 
