@@ -25,6 +25,9 @@ use crate::config::server::{CheckedServer, Server};
 /// unnamed group is named after the addresses of its servers. Replacing a server then changes that
 /// name, and so moves keys between groups. Giving a name to an unnamed group moves keys too, so
 /// follow [`docs/operate/resharding.md#naming-groups`] if several groups are already in use.
+///
+/// In the default mode, if there are several groups, each server remembers the name of its group,
+/// and rejects a process that lists the server in another group.
 #[doc = manual_links!("docs/operate/resharding.md#naming-groups")]
 #[derive(Clone, Debug)]
 pub struct Group {
