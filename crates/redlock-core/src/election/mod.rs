@@ -193,6 +193,9 @@ impl Election {
     /// Returns a [`Leadership`], which reports who leads. This process does not have to be a
     /// candidate.
     ///
+    /// Use it for a status page, for example. Never use it to decide whether to do the leader's
+    /// work, because another process may have taken over by the time you read the answer.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
     /// # let redlock = redlock_core::Redlock::in_memory();

@@ -17,6 +17,9 @@ use crate::lease::{Lease, LeaseState};
 /// use [`is_lost`](Lease::is_lost) for that check, because it stays `false` after a term that has
 /// ended normally.
 ///
+/// A clone does not keep the lock after the term has ended, because a forgotten clone would
+/// otherwise delay the next leader.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
 /// # let redlock = redlock_core::Redlock::in_memory();
