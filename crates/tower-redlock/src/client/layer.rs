@@ -25,6 +25,10 @@ use crate::{BoxError, BoxFuture};
 /// generates a key of 128 random bits, in quotes. If the service does not accept quotes, set the
 /// header yourself.
 ///
+/// Some services expect the key in another place, as PayPal does with the header
+/// `PayPal-Request-Id`. Set such a header yourself. The layer repeats the headers and the body
+/// unchanged.
+///
 /// The [module documentation](crate::client) lists the responses that lead to a retry, and the
 /// requests that are sent only once. If the next attempt would begin after the
 /// [`timeout`](Self::timeout), the layer returns the last response or error at once. See
@@ -79,6 +83,10 @@ impl RetryLayer {
 
     /// Sets the methods whose requests get an `Idempotency-Key`, so that they can be repeated.
     /// Default: `POST` and `PATCH`.
+    ///
+    /// If a `PUT` or `DELETE` route must not run twice, put that route under an `IdempotencyLayer`
+    /// in the service, and list its method here in each client. Your list replaces the default, so
+    /// repeat `POST` and `PATCH` in it: `.methods([Method::POST, Method::PATCH, Method::PUT])`.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.settings.methods = methods.into_iter().collect();
         self
