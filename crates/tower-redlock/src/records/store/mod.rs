@@ -236,7 +236,9 @@ pub trait RecordStore: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error of the store.
+    /// An error of the store. A recovery task skips the records that `SqlRecords` or `RedisRecords`
+    /// can't decode, but it can't do that for a store that you implement yourself. Any error from
+    /// your implementation ends the task's whole pass.
     ///
     /// # Cancel safety
     ///
