@@ -74,6 +74,18 @@ const SMALL_BODY: usize = 16 << 10;
 ///   queue accepts only requests with a body of up to 16 KiB. A larger request that would have to
 ///   wait gets the 503 at once. So a burst of uploads can't keep small requests, such as payments,
 ///   out of the queue.
+/// - A `RedlockLayer` uses no store, so its requests never wait in this queue.
+///
+/// # The burst after a quarantine
+///
+/// During a quarantine of the lock servers, each 503 has a `Retry-After` header that points to the
+/// end of the quarantine. The rejected clients therefore all return at the same moment, and the
+/// queue handles them like any other burst.
+///
+/// If you have set `IdempotencyLayer::wait`, the service takes longer to catch up, especially if it
+/// is already overloaded. A request waits for its lock only after its lookup, so the waiting
+/// requests have already passed the queue. When the quarantine ends, they all write to the store at
+/// once.
 pub struct Admission {
     max_lookups: usize,
     queue: Mutex<Queue>,
