@@ -104,6 +104,17 @@ const MAX_LOOKUPS: usize = 512;
 /// after the request has been rejected with a 503. That request then looks interrupted, although
 /// its handler never ran.
 ///
+/// # Redis Cluster
+///
+/// With a `redis+cluster://` URL and the permission `+cluster|nodes`, the store asks the cluster
+/// which node owns the hash slot of the records. With the `redis://` URL of one node, or without
+/// that permission, the store only follows redirects. If a network partition then isolates the
+/// owner, the store stays with it for `cluster-node-timeout`, 15 seconds by default. Keep that
+/// timeout shorter than the quarantine of the locks.
+///
+/// A `bb8-redis` pool can't follow the hash slot at all, so it works only if a proxy stands in
+/// front of the cluster.
+///
 /// # Stored format
 ///
 /// The tables describe version 1 of the format. Each key begins with the [key
@@ -345,8 +356,8 @@ impl RedisRecords {
     /// Sets the prefix of all Redis keys of this store.
     ///
     /// Default: the key prefix of the locks, which the store learns from
-    /// [`from_redlock`](Self::from_redlock) or from the first layer that uses it. If your program
-    /// uses neither, set the prefix of the locks here.
+    /// [`from_redlock`](Self::from_redlock), or from the first layer or `Once` that uses it. If
+    /// your program uses none of these, set the prefix of the locks here.
     ///
     /// If you change the prefix, the store does not find earlier records, so retries of those
     /// requests run the handler again. The prefix does not choose the server or the database.
