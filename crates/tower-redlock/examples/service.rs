@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // In production: `SqlRecords`, with `.keep_for(Duration::MAX)`
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
         .caller(user)
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw).route_layer(one_at_a_time))
         .route("/payments", post(pay).route_layer(once))

@@ -104,7 +104,7 @@ pub fn app_with_job<O: Orders, P: Provider>(
         // and the job finishes that payment.
         .on_unfinished(Unfinished::Rerun)
         .keep_for(Duration::MAX) // never forget a response
-        .finish_within(TIME_LIMIT)?; // stop a handler that hangs
+        .finish_within(TIME_LIMIT)?; // cancel a handler that hangs
     let pay = post(pay::<O, P>).route_layer(once);
     let app = Router::new().route("/orders/{id}/pay", pay).with_state((orders, provider));
     Ok((app, job))

@@ -32,6 +32,10 @@ pub enum Safety {
     /// The plain mode, which is the Redlock algorithm as published. A server that restarts without
     /// its data votes at once, and may grant locks that are still held. There are no fencing
     /// tokens, and the servers store nothing but the locks.
+    ///
+    /// If your service uses the `IdempotencyLayer` of `tower-redlock`, reconcile all interrupted
+    /// requests before you change to this mode. A layer in the plain mode can't reconcile a request
+    /// that began in the default mode.
     Plain,
 }
 

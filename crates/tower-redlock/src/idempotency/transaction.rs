@@ -99,7 +99,7 @@ impl PendingRecord {
     /// let once = IdempotencyLayer::new(Redlock::in_memory(), records)
     ///     .caller(user)
     ///     .on_unfinished(Unfinished::Rerun)
-    ///     .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+    ///     .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     /// let app = Router::new().route("/payments", post(pay).layer(once)).with_state(database.clone());
     ///
     /// for _ in 0..2 {

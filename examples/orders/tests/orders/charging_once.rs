@@ -50,7 +50,7 @@ fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Erro
         // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         .on_unfinished(Unfinished::PassToHandler)
         .keep_for(Duration::MAX) // never forget a payment
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new()
         .route("/payments", post(pay).route_layer(once))
         .route_layer(from_fn(authenticate)); // the last layer runs first

@@ -48,7 +48,7 @@ fn router<T: 'static>(
     // The recipe begins.
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|user: &UserId| user.0.to_string())) // users share no responses
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
 
     // The last layer runs first, so only a signed-in user reaches a stored response.
     let payments = post(pay).route_layer(once).route_layer(map_request(authenticate));

@@ -102,7 +102,7 @@ fn with_printed_settings(
     // The recipe begins.
     let once = once
         .on_unfinished(Unfinished::Rerun) // a request without a stored response has done no work
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     // The recipe ends.
     Ok(once)
 }

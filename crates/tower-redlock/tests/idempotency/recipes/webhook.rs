@@ -30,7 +30,7 @@ fn stripe(redlock: Redlock, records: impl RecordStore) -> Result<Router, LockErr
     let once = IdempotencyLayer::new(redlock, records)
         .webhooks(EventId::field("id"))
         .wait(Duration::from_secs(15)) // events of one object take turns
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new().route("/stripe", post(handle)).route_layer(once);
     Ok(app.route_layer(from_fn(check_signature))) // the last layer runs first
 }

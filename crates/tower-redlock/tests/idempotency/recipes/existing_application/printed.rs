@@ -31,7 +31,7 @@ fn app(state: AppState, redlock: &Redlock, records: SqlRecords) -> Result<Router
     let account = key::path_params(|id: i64| format!("account:{id}"));
     let lock = RedlockLayer::new(redlock.clone(), account)
         .on_rejection(api_error)
-        .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
+        .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone())) // users share no responses
         .wait(Duration::from_secs(15)) // a retry waits for the first request to finish
