@@ -72,14 +72,14 @@ pub(crate) async fn load<'s>(
     for task in 0..tasks {
         let contender = contender.clone();
         running.spawn(async move {
-            let mut nanos = Histogram::<u64>::new(3)?;
+            let mut nanos = Vec::new();
             for cycle in 0_u64.. {
                 let began = Instant::now();
                 if began >= start + length {
                     break;
                 }
                 match contender.cycle(task, &format!("bench:{run:x}:{task}:{cycle}")).await {
-                    Ok(()) => nanos.record(u64::try_from(began.elapsed().as_nanos())?)?,
+                    Ok(()) => nanos.push(u64::try_from(began.elapsed().as_nanos())?),
                     // An error of this library ends the benchmark. Errors of other contenders are
                     // ignored, because other libraries may fail while a server hangs.
                     Err(error)
@@ -98,9 +98,13 @@ pub(crate) async fn load<'s>(
             Result::Ok(nanos)
         });
     }
+    // The tasks have no histograms of their own, because filling and merging hundreds of them would
+    // take a large part of the measured time.
     let mut nanos = Histogram::<u64>::new(3)?;
     while let Some(done) = running.join_next().await {
-        nanos.add(done??)?;
+        for cycle_nanos in done?? {
+            nanos.record(cycle_nanos)?;
+        }
     }
     Ok(meter.figures(&nanos))
 }
