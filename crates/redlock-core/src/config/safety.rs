@@ -42,9 +42,9 @@ pub enum Safety {
 /// A condition that is checked on every new connection to a server. A [`CheckPolicy`] decides what
 /// happens to a server that fails the check.
 ///
-/// A managed service may leave a field out of `INFO`, such as the eviction policy. The library then
-/// accepts the server, skips the check that needs this field, and logs a warning unless the policy
-/// of that check is `Ignore`.
+/// A managed service may leave a less important field out of `INFO`, such as the eviction policy.
+/// The library then accepts the server, skips the check that needs this field, and logs a warning
+/// unless the policy of that check is `Ignore`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerCheck {
