@@ -21,9 +21,9 @@ pub(super) fn advice_on_separators(config: &Config) -> Option<&'static str> {
     let has_several = config.groups().count() > 1;
     let are_single = config.groups().all(|(_, addresses)| addresses.len() == 1);
     (has_several && are_single).then_some(
-        "Each key is on one server only. To lock each key on a majority of the servers, separate \
-         the URLs with commas instead of semicolons. If services already use these servers, follow \
-         docs/operate/servers.md#changing-the-servers.\n",
+        "Each key is on one server only. To lock each key on a majority of the servers, put them \
+         all in one group. In REDLOCK_SERVERS, you do that by separating the URLs with commas. \
+         If services already use these servers, follow docs/operate/servers.md#changing-the-servers.\n",
     )
 }
 
