@@ -48,6 +48,7 @@ fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Erro
         .log_requests(true) // paths and callers are logged, so they must hold no secret
         // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
         // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
+        // Remove this call if your provider has no idempotency keys, because a lookup can come too early.
         .on_unfinished(Unfinished::PassToHandler)
         .keep_for(Duration::MAX) // never forget a payment
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
