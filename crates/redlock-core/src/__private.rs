@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+pub use crate::calls::RunningCall;
 use crate::config::Config;
 pub use crate::config::environment::read_variable;
 pub use crate::config::server::in_utf8;
@@ -18,7 +19,6 @@ use crate::guards::Guards;
 use crate::key::Key;
 pub use crate::node::redis::diagnostics::key_reader::KeyReader;
 pub use crate::node::redis::diagnostics::server_facts::{MemoryFacts, ServerFacts};
-pub use crate::redlock::calls::RunningCall;
 use crate::redlock::{Provisioned, Redlock};
 use crate::request::{LockRequest, ReportOutage};
 pub use crate::telemetry::OncePerRecorder;
@@ -137,6 +137,7 @@ pub trait RedlockExt {
     fn register_metrics(&self, name: &'static str);
     fn refuse_jobs(&self, refuses: bool);
     fn begin_call(&self) -> RunningCall;
+    fn finish_jobs_of_all(redlocks: &[Redlock]) -> impl Future<Output = ()> + Send;
     fn provision_for_cli(&self) -> impl Future<Output = Result<Provisioned, LockError>> + Send;
 }
 
@@ -150,7 +151,11 @@ impl RedlockExt for Redlock {
     }
 
     fn begin_call(&self) -> RunningCall {
-        Self::begin_call(self)
+        self.context.calls.begin_call()
+    }
+
+    fn finish_jobs_of_all(redlocks: &[Redlock]) -> impl Future<Output = ()> + Send {
+        Self::finish_jobs_of_all(redlocks)
     }
 
     fn provision_for_cli(&self) -> impl Future<Output = Result<Provisioned, LockError>> + Send {

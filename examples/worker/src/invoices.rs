@@ -46,7 +46,7 @@ async fn handle(
         return queue.dead_letter(message, "the message has no valid invoice").await;
     };
     // The key is the invoice's id, because an invoice that is sent twice has two message ids.
-    let error = match once.run(&invoice.id, |cx| charge(cx, provider, &invoice)).await {
+    let error = match once.run(&invoice.id, (), |cx| charge(cx, provider, &invoice)).await {
         Ok(charge) if charge.cents != invoice.cents => {
             return queue.dead_letter(message, "the invoice has a charge of another amount").await;
         }

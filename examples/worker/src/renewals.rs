@@ -23,7 +23,7 @@ pub async fn run_nightly(
     let mut day = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / (24 * 60 * 60);
     let mut pause = Duration::ZERO;
     while stopping.run_until_cancelled(sleep(pause)).await.is_some() {
-        match once.run(day, |_| renew(day, queue, provider)).await {
+        match once.run(day, (), |_| renew(day, queue, provider)).await {
             Ok(()) => tracing::info!(day, "the renewals are queued"),
             Err(error) => {
                 let cause = error.source().map(ToString::to_string);

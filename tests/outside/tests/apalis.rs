@@ -15,7 +15,7 @@ async fn pay(
     invoices: Data<Once<MemoryRecords>>,
     provider: Data<Provider>,
 ) -> Result<(), BoxDynError> {
-    let charged = invoices.run(invoice, async |cx| {
+    let charged = invoices.run(invoice, (), async |cx| {
         provider.check_status(invoice).map_err(not_done)?;
         Ok(provider.charge(cx.reference(), invoice).await?)
     });

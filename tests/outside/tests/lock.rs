@@ -89,8 +89,8 @@ fn once_needs_no_feature() {
     let values = block_on(async {
         let records = RedisRecords::connect(&redis.url(), Persistence::NotRequired).await.unwrap();
         let once = Once::new("invoices", redlock(redis.plain()), records, Duration::MAX);
-        let first = once.run(42, async |_| Ok(1)).await.unwrap();
-        let second = once.run(42, async |_| Ok(2)).await.unwrap();
+        let first = once.run(42, (), async |_| Ok(1)).await.unwrap();
+        let second = once.run(42, (), async |_| Ok(2)).await.unwrap();
         [first, second]
     });
 

@@ -94,12 +94,16 @@ const IDEMPOTENCY: &[Module<'_>] = &[
 
 /// The modules of `tower-redlock/src/once`.
 const ONCE: &[Module<'_>] = &[
+    ("by_key", ALL_BELOW),
     ("start", ALL_BELOW),
     ("run", ALL_BELOW),
-    ("settings", "telemetry"),
+    ("settings", ALL_BELOW),
+    ("backoff", ""),
+    ("redlocks", ""),
     ("telemetry", "error"),
     ("lock", ""),
     ("value", ""),
+    ("input", ""),
     ("context", ""),
     ("error", ""),
 ];
@@ -111,8 +115,12 @@ const RECORDS: &[Module<'_>] = &[
     ("running", ALL_BELOW),
     ("late_write", "writer"),
     ("writer", "id"),
-    ("call", ALL_BELOW),
     ("store", ALL_BELOW),
+    ("rerun", "call, attempt, run_info, clock"),
+    ("call", "fingerprint, id"),
+    ("attempt", ALL_BELOW),
+    ("clock", ""),
+    ("run_info", ""),
     ("label", ""),
     ("id", "fingerprint"),
     ("fingerprint", ""),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::leadership::{Leadership, Role};
 pub use self::term::Term;
+use crate::calls::CallGate;
 use crate::error::{ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::key::{IntoKey, InvalidKey, Key};
@@ -223,15 +224,24 @@ impl Election {
     ) -> Option<F::Output> {
         let term = Term::new(guard.lease().clone(), self.longest_validity());
         self.latest.send_replace(Some(guard.lease().clone()));
+        // Cancelling a call of `Once` would leave its outcome unknown. So a shutdown ends the term
+        // only after the calls that `work` has begun, and `finish_jobs` waits for these calls too.
+        let calls = CallGate::default();
+        let gates = [calls.clone(), self.redlock.context.calls.clone()];
+        let finishing = async {
+            self.redlock.context.finishing_jobs.wait().await;
+            calls.close();
+            calls.calls_ended().await;
+        };
         let output = tokio::select! {
             biased;
             () = term.ended() => None,
-            () = self.redlock.context.finishing_jobs.wait() => {
+            () = finishing => {
                 guard.keep_on_close();
                 guard.lease().0.lose(LostReason::Closed);
                 None
             }
-            output = work(term.clone()) => Some(output),
+            output = CallGate::enclose(gates, work(term.clone())) => Some(output),
         };
         if output.is_none() && self.redlock.context.closing.initialized() {
             guard.keep_on_close();

@@ -5,7 +5,8 @@ use http::{HeaderMap, HeaderValue, Response};
 
 use super::{EXPIRES_IN, REPLAYED};
 use crate::grpc;
-use crate::records::store::record::{Record, unix_now};
+use crate::records::clock::unix_now;
+use crate::records::store::record::Record;
 
 /// Builds the response to replay. Returns `None` if the record was stored without its body.
 pub(super) fn response(record: &Record) -> Option<Response<Bytes>> {

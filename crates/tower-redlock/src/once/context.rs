@@ -6,7 +6,7 @@ use redlock_core::Lease;
 #[derive(Clone, Debug)]
 pub struct Context {
     pub(super) reference: String,
-    pub(super) is_rerun: bool,
+    pub(super) run_number: u32,
     pub(super) lease: Lease,
 }
 
@@ -16,6 +16,10 @@ impl Context {
     ///
     /// Send it to the payment provider, as the idempotency key and as the reference of the charge.
     /// If the run is interrupted, a later run or an operator can then look the charge up.
+    ///
+    /// **The name and the key must be unique among everything that shares the provider account.**
+    /// If two shops both have the invoice 42 under the name `"invoices"`, a rerun in one shop finds
+    /// the charge of the other, and takes its own invoice for paid. So put the shop into the name.
     ///
     /// This is the [`reference`](crate::records::RecordId::reference) of the record's id.
     #[must_use]
@@ -28,7 +32,17 @@ impl Context {
     /// This is never `true` without [`rerun_after`](super::Once::rerun_after).
     #[must_use]
     pub fn is_rerun(&self) -> bool {
-        self.is_rerun
+        self.run_number > 1
+    }
+
+    /// Returns the number of this run: 1 for the first run, 2 for the first rerun, and so on. With
+    /// this number, work that keeps failing can give up after some runs.
+    ///
+    /// A run that has returned [`not_done`](super::not_done) is not counted, so the number does not
+    /// grow while a rerun finds a pending charge.
+    #[must_use]
+    pub fn run_number(&self) -> u32 {
+        self.run_number
     }
 
     /// Returns the lease of the lock that the call holds on its key. Use it, for example, to get

@@ -51,7 +51,7 @@ impl<E: Into<BoxError>> From<E> for Failure {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
 /// # let invoices = Once::new("invoices", Redlock::in_memory(), MemoryRecords::new(), Duration::MAX);
 ///
-/// let charged = invoices.run(42, async |cx| {
+/// let charged = invoices.run(42, (), async |cx| {
 ///     let cents = load_amount(42).await.map_err(not_done)?; // the database is down
 ///     Ok(charge(cx.reference(), cents).await?)
 /// });
@@ -87,16 +87,18 @@ pub enum ErrorKind {
     /// record](super#unknown-outcomes).
     OutcomeUnknown,
     /// An earlier call has done the work, but the store has no [usable value](super#stored-values)
-    /// to return. Log the error, and acknowledge the message. Do not assume that the work was
-    /// successful. For example, do not mark an invoice as paid, because the missing value may have
-    /// said that the card was declined.
+    /// to return. Move the message to a dead-letter queue. Acknowledging it would drop the steps
+    /// after the call, and the missing value may have said that the card was declined.
     AlreadyDone,
-    /// The name of the `Once` or the key is empty. A retry fails in the same way, so move the
-    /// message to a dead-letter queue.
+    /// An earlier call with this key had another [input](super::Input), such as another amount. This
+    /// call did not run the work, so move the message to a dead-letter queue.
+    KeyReused,
+    /// The name of the `Once` or the key is empty, or the value for [`settle`](super::Once::settle)
+    /// can't be stored. A retry fails in the same way, so move the message to a dead-letter queue.
     Invalid,
 }
 
-/// The error of [`Once::run`](super::Once::run). Its [`kind`](Self::kind) says what to do next.
+/// The error of a [`Once`](super::Once). Its [`kind`](Self::kind) says what to do next.
 ///
 /// Its [`source`](StdError::source) is the error of the work, of the store or of the lock, if there
 /// is one.
@@ -128,6 +130,10 @@ impl Error {
 
     /// Returns how long to wait before the next call with this key. Returns `None` if waiting does
     /// not help. After [`Stopping`](ErrorKind::Stopping), another process can still run the work.
+    ///
+    /// The time is a minimum, so a consumer may wait longer. While the trouble lasts, it doubles from
+    /// 1 second to 5 minutes, so that an outage does not use up the deliveries that a queue allows.
+    /// Before a rerun, it is the rest of the [delay](super::Once::rerun_after), which may be longer.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after
@@ -136,7 +142,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Details { kind, name, id, retry_after, .. } = &*self.0;
+        let Details { kind, name, id, retry_after, source } = &*self.0;
         write!(f, "the call of {name:?} has no value: ")?;
         match kind {
             ErrorKind::InProgress => f.write_str("another call with its key is running")?,
@@ -151,6 +157,12 @@ impl fmt::Display for Error {
             ErrorKind::AlreadyDone => {
                 write!(f, "its work was done before, but the record {id} has no usable value")?;
             }
+            ErrorKind::KeyReused => write!(
+                f,
+                "the record {id} belongs to a call with the same key and another input; give each \
+                 operation its own key"
+            )?,
+            ErrorKind::Invalid if source.is_some() => f.write_str("the value can't be stored")?,
             ErrorKind::Invalid if name.is_empty() => {
                 f.write_str("the name is empty; pass `Once::new` a name for this kind of work")?;
             }

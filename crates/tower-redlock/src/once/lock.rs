@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use redlock_core::__private::RunningCall;
-use redlock_core::Guard;
+use redlock_core::{Guard, Redlock};
 use tokio::time::timeout;
 use tracing::Instrument;
 
@@ -23,12 +23,16 @@ pub(super) struct CallLock {
     /// Makes `Redlock::finish_jobs` wait for the call. This field is declared after `guard` and
     /// therefore dropped after it, so the lock is released before a shutdown continues.
     pub(super) call: RunningCall,
+    /// Keeps the `Redlock` in the list of `redlocks`, even if the `Once` is dropped before a write
+    /// in the background has ended.
+    pub(super) redlock: Arc<Redlock>,
 }
 
 impl Writer for CallLock {
     fn finish_in_task(&self, mut write: BoxFuture<()>, keeps_lock: Duration) {
         let guard = Arc::clone(&self.guard);
         let call = self.call.clone();
+        let redlock = Arc::clone(&self.redlock);
         let finishing = async move {
             let lost = Box::pin(timeout(keeps_lock, guard.lost()));
             let has_ended = matches!(select(pin!(&mut write), lost).await, Either::Left(_));
@@ -37,6 +41,7 @@ impl Writer for CallLock {
                 write.await;
             }
             drop(call);
+            drop(redlock);
         };
         tokio::spawn(finishing.in_current_span());
     }
@@ -46,7 +51,7 @@ impl Writer for CallLock {
             WriteProblem::Superseded => tracing::warn!(
                 %id,
                 "the value of a call was not stored, because the call has lost its lock, and \
-                 another call or an operator has changed its record: check whether the work was \
+                 another call or an operator has completed its record: check whether the work was \
                  done twice"
             ),
             WriteProblem::Failed(error) => tracing::warn!(

@@ -18,15 +18,16 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
+use super::backoff::delay_after;
 use super::context::Context;
 use super::error::{Error, ErrorKind, Failure};
 use super::lock::CallLock;
-use super::settings::{Settings, ended_at};
+use super::settings::Settings;
 use super::telemetry::Outcome;
-use super::value;
+use crate::records::clock::{unix_now, unix_seconds};
+use crate::records::run_info::EndReason;
 use crate::records::running::RunningRecord;
-use crate::records::store::record::{unix_now, unix_seconds};
-use crate::records::{Attempt, RecordId};
+use crate::records::{Attempt, Record, RecordId};
 use crate::{Boundary, BoxError};
 
 tokio::task_local! {
@@ -95,7 +96,7 @@ impl<'s> Run<'s> {
     {
         let context = Context {
             reference: self.id.reference(),
-            is_rerun: self.earlier.is_some(),
+            run_number: self.attempt.run_info.number.unwrap_or(1),
             lease: self.lease.clone(),
         };
         // The future is boxed, because a large one could overflow the stack of a debug build.
@@ -135,15 +136,17 @@ impl<'s> Run<'s> {
     pub(super) fn save(mut self, json: Result<Bytes, String>) -> Boundary<'s, ()> {
         Box::pin(async move {
             let Some(record) = self.record.take() else { return };
-            let Settings { telemetry, keep_for, .. } = self.settings;
+            let Settings { telemetry, keep_for, backoff, .. } = self.settings;
             let (json, reason) = match json {
                 Ok(json) => (Some(json), None),
                 Err(reason) => (None, Some(reason)),
             };
-            // A failed write may always be retried, even after the lock has ended. The late write
-            // may then replace the in-progress record of a rerun, but what it stores is still true:
-            // the work was done.
-            record.save(value::record(json, unix_seconds(*keep_for)), true).await;
+            // The value replaces any in-progress record, even after the lock has ended. That record
+            // may have the end that a duplicate has stored, or belong to a rerun, but the value is
+            // still true: the work was done.
+            let completed = Record::of_call(json, unix_seconds(*keep_for));
+            record.save_over_any_attempt(completed.with_input(self.attempt.run_info.input)).await;
+            backoff.succeeded(&self.id);
             telemetry.count(Outcome::Done);
             if let Some(reason) = reason {
                 telemetry.value_not_stored(self.id, &reason);
@@ -156,40 +159,77 @@ impl<'s> Run<'s> {
     /// at which the run was interrupted.
     pub(super) fn fail(mut self, interruption: Interruption) -> Boundary<'s, Error> {
         Box::pin(async move {
-            let telemetry = &self.settings.telemetry;
+            let Self { settings, id, .. } = self;
+            let mut caller_delay = Duration::ZERO;
             let (reason, source) = match interruption {
                 Interruption::Failed(Failure { cause, is_not_done: true }) => {
-                    self.undo().await;
-                    let is_rerun = self.earlier.is_some();
-                    let kind =
-                        if is_rerun { ErrorKind::OutcomeUnknown } else { ErrorKind::NotDone };
-                    return telemetry.retry_soon(self.id, kind, cause);
+                    return self.not_done(cause).await;
                 }
-                Interruption::Failed(Failure { cause, .. }) => ("error", cause),
+                Interruption::Failed(Failure { cause, .. }) => {
+                    // The work may have cancelled a statement with a timeout of its own. Only a
+                    // short delay lets a rerun overlap with that statement, and keeping the key
+                    // after every error would keep an operator from settling the call.
+                    if settings.rerun_after.is_some_and(|delay| delay < settings.lock_ttl()) {
+                        self.keep_key();
+                    }
+                    (EndReason::Error, cause)
+                }
                 Interruption::Cancelled(cancellation) => {
                     self.keep_key();
+                    // The caller may hold a lock on a resource, which the last statement of the work
+                    // still needs. A closed `Redlock` keeps such keys by itself.
+                    if !matches!(cancellation, Cancellation::Lost(LostReason::Closed)) {
+                        caller_delay = settings.redlock.config().ttl();
+                    }
                     self.describe(cancellation)
                 }
             };
-            let ended = ended_at(self.attempt, unix_now());
+            let ended = self.ended(reason);
             if let Some(record) = self.record.take() {
-                record.replace(ended).await;
+                record.store_end(ended).await;
             }
-            telemetry.interrupted(self.id, reason);
-            let retry_after = self.settings.until_rerun(&ended);
-            telemetry.error(self.id, ErrorKind::OutcomeUnknown, retry_after, Some(source))
+            settings.telemetry.interrupted(id, reason.as_str());
+            let until_rerun = settings.until_rerun(&ended);
+            let retry_after = until_rerun.map(|wait| wait.max(self.backoff_of_rerun()));
+            if !caller_delay.is_zero() {
+                sleep(caller_delay).await;
+            }
+            settings.telemetry.error(id, ErrorKind::OutcomeUnknown, retry_after, Some(source))
         })
+    }
+
+    /// Undoes the in-progress record of work that has returned `not_done`, and returns the error for
+    /// the caller.
+    async fn not_done(&mut self, cause: BoxError) -> Error {
+        self.undo().await;
+        let Settings { telemetry, backoff, .. } = self.settings;
+        let (kind, retry_after) = match self.earlier {
+            Some(_) => (ErrorKind::OutcomeUnknown, self.backoff_of_rerun()),
+            None => (ErrorKind::NotDone, backoff.failed(self.id)),
+        };
+        telemetry.error(self.id, kind, Some(retry_after), Some(cause))
+    }
+
+    /// Returns the backoff after a failed rerun, which grows with the age of its record. Returns zero
+    /// after a first run.
+    fn backoff_of_rerun(&self) -> Duration {
+        let Some(earlier) = self.earlier else { return Duration::ZERO };
+        delay_after(Duration::from_secs(unix_now().saturating_sub(earlier.started_at)))
+    }
+
+    /// Returns the in-progress record that says that this run has just ended.
+    fn ended(&self, reason: EndReason) -> Attempt {
+        self.settings.with_delay(self.attempt.ended_at(unix_now(), reason))
     }
 
     /// Undoes the in-progress record of a run that was cancelled before its work began, and returns
     /// the error for the caller.
     pub(super) async fn give_up(mut self, cancellation: Cancellation) -> Error {
         self.undo().await;
-        let telemetry = &self.settings.telemetry;
         if let Cancellation::Lost(LostReason::Closed) = cancellation {
-            return telemetry.error(self.id, ErrorKind::Stopping, None, None);
+            return self.settings.telemetry.error(self.id, ErrorKind::Stopping, None, None);
         }
-        telemetry.unavailable(self.id, None, self.describe(cancellation).1)
+        self.settings.unavailable(self.id, None, self.describe(cancellation).1)
     }
 
     /// Puts the store back into the state that it had before this run. A first run removes its
@@ -199,12 +239,12 @@ impl<'s> Run<'s> {
     async fn undo(&mut self) {
         let Some(record) = self.record.take() else { return };
         match self.earlier {
-            Some(earlier) => record.replace(earlier).await,
+            Some(earlier) => _ = record.replace(earlier).await,
             None => record.remove().await,
         }
     }
 
-    /// Keeps the key locked for one TTL after the work was cancelled. The last statement that the
+    /// Keeps the key locked for one TTL after the work was interrupted. The last statement that the
     /// work has sent to a database may still be running, and a rerun must not overlap with it.
     fn keep_key(&self) {
         if let Some(record) = &self.record {
@@ -212,14 +252,17 @@ impl<'s> Run<'s> {
         }
     }
 
-    /// Returns the `reason` for the log, and the source of the error.
-    fn describe(&self, cancellation: Cancellation) -> (&'static str, BoxError) {
+    /// Returns the reason for the record, and the source of the error.
+    fn describe(&self, cancellation: Cancellation) -> (EndReason, BoxError) {
         match cancellation {
             Cancellation::Timeout => {
                 let timeout = self.settings.timeout;
-                ("timeout", format!("the run has reached its `timeout` of {timeout:?}").into())
+                let source = format!("the run has reached its `timeout` of {timeout:?}");
+                (EndReason::Timeout, source.into())
             }
-            Cancellation::Lost(reason) => ("lost", format!("the lock was lost: {reason}").into()),
+            Cancellation::Lost(reason) => {
+                (EndReason::LostLock, format!("the lock was lost: {reason}").into())
+            }
         }
     }
 }
@@ -231,16 +274,16 @@ impl Drop for Run<'_> {
         // Without a runtime, nothing can be written. The in-progress record stays as it is, so
         // later calls treat this run like one whose process has crashed.
         let Ok(runtime) = Handle::try_current() else { return };
-        let reason = if thread::panicking() { "panic" } else { "dropped" };
-        let ended = ended_at(self.attempt, unix_now());
+        let reason = if thread::panicking() { EndReason::Panic } else { EndReason::Dropped };
+        let ended = self.ended(reason);
         let telemetry = Arc::clone(&self.settings.telemetry);
         let id = self.id;
         // Log in the task and not here. This `drop` may run during a panic, and if the tracing
         // subscriber then panicked too, the process would abort.
         let ending = async move {
-            record.replace(ended).await;
+            record.store_end(ended).await;
             telemetry.count(Outcome::Failed(ErrorKind::OutcomeUnknown));
-            telemetry.interrupted(id, reason);
+            telemetry.interrupted(id, reason.as_str());
         };
         runtime.spawn(ending.in_current_span());
     }

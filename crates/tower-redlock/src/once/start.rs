@@ -8,21 +8,20 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use redlock_core::__private::{RedlockExt, RunningCall};
 use redlock_core::Guard;
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::backoff::delay_after;
 use super::error::{Error, ErrorKind};
 use super::lock::CallLock;
 use super::run::{ENCLOSING, Run};
-use super::settings::Settings;
+use super::settings::{LOCK_NAME, Settings};
 use crate::Boundary;
 use crate::records::begin::{Known, Start, begin, peek};
-use crate::records::call::{ENDED, RUNNING, id_of_call};
+use crate::records::call::RUNNING;
+use crate::records::run_info::{InputHash, whole_seconds};
 use crate::records::running::{Reruns, RunningRecord};
-use crate::records::store::record::unix_now;
 use crate::records::{Attempt, Entry, Label, Record, RecordId};
-
-/// The name under which all locks of `Once` appear in the logs and metrics of `redlock-core`.
-const LOCK_NAME: &str = "once";
 
 /// The expiry of an in-progress record, as a Unix time. Such a record must never expire, because a
 /// redelivered message would then run the work again. The value is the end of the year 9999 and not
@@ -36,41 +35,71 @@ const NEVER: u64 = 253_402_300_799;
 )]
 pub(super) enum Started<'s> {
     Run(Run<'s>),
-    Replay(RecordId, Record),
+    Replay(Record),
 }
 
 /// Begins the call with this key. Returns the completed record if the store has one. Otherwise
 /// takes the lock and stores an in-progress record, or returns the error that keeps the work from
 /// running.
-pub(super) fn start(settings: &Settings, key: String) -> Boundary<'_, Result<Started<'_>, Error>> {
+pub(super) fn start(
+    settings: &Settings,
+    id: RecordId,
+    key: String,
+    input: Option<InputHash>,
+) -> Boundary<'_, Result<Started<'_>, Error>> {
     Box::pin(async move {
         let telemetry = &settings.telemetry;
-        telemetry.register();
-        let id = id_of_call(&telemetry.name, &key);
-        if telemetry.name.is_empty() || key.is_empty() {
-            return Err(telemetry.error(id, ErrorKind::Invalid, None, None));
-        }
-        let mut call = Call::admit(settings, id)?;
-
-        let found = peek(&*settings.store, &id, key.len()).await;
-        let known = match found.map_err(|error| telemetry.unavailable(id, None, error))? {
-            None => Known::ProbablyMissing,
-            Some(Entry::Finished(record)) => return Ok(Started::Replay(id, record)),
-            Some(Entry::Unfinished(attempt)) => {
-                // An `ENDED` record belongs to an interrupted run, so the call can fail without
-                // taking the lock if no rerun is due. The run of a `RUNNING` record may be in
-                // progress or may have crashed, and only trying to take the lock shows which.
-                let until_rerun = settings.until_rerun(&attempt);
-                if attempt.fingerprint == ENDED && until_rerun != Some(Duration::ZERO) {
-                    return Err(telemetry.refused(id, until_rerun));
-                }
-                Known::Nothing
+        let mut call = match Call::admit(settings, id, input) {
+            Ok(call) => call,
+            Err(refusal) => {
+                // Without an await, a leader that calls in a loop would keep its term from ending.
+                yield_now().await;
+                return Err(refusal);
             }
         };
-        let guard = call.lock().await?;
+
+        let found = peek(&*settings.store, &id, key.len()).await;
+        let mut known = Known::ProbablyMissing;
+        let mut running_for = Duration::ZERO;
+        match found.map_err(|error| settings.unavailable(id, None, error))? {
+            None => {}
+            Some(Entry::Finished(record)) => return replay(settings, id, input, record),
+            Some(Entry::Unfinished(attempt)) => {
+                if differ(input, attempt.run_info.input) {
+                    return Err(telemetry.key_reused(id));
+                }
+                // A record with an end belongs to an interrupted run, so the call can fail without
+                // taking the lock if no rerun is due. A run without an end may be in progress or may
+                // have crashed, and only trying to take the lock shows which.
+                let until_rerun = settings.until_rerun(&attempt);
+                if attempt.has_end() && until_rerun != Some(Duration::ZERO) {
+                    return Err(telemetry.refused(id, until_rerun));
+                }
+                known = Known::Nothing;
+                running_for = attempt.idle_for();
+            }
+        }
+        let guard = call.lock(running_for).await?;
         let label = Label::new(format_args!("{} {key}", telemetry.name));
         call.begin(guard, known, label).await
     })
+}
+
+/// Returns true if a call and a record both have an input, and these are not the same.
+fn differ(of_call: Option<InputHash>, stored: Option<InputHash>) -> bool {
+    of_call.zip(stored).is_some_and(|(of_call, stored)| of_call != stored)
+}
+
+fn replay(
+    settings: &Settings,
+    id: RecordId,
+    input: Option<InputHash>,
+    record: Record,
+) -> Result<Started<'_>, Error> {
+    if differ(input, InputHash::from_trailers(&record.trailers)) {
+        return Err(settings.telemetry.key_reused(id));
+    }
+    Ok(Started::Replay(record))
 }
 
 /// A call that has not begun its work yet. It is already registered, so `Redlock::finish_jobs`
@@ -78,6 +107,7 @@ pub(super) fn start(settings: &Settings, key: String) -> Boundary<'_, Result<Sta
 struct Call<'s> {
     settings: &'s Settings,
     id: RecordId,
+    input: Option<InputHash>,
     running: RunningCall,
     /// True if this call is made from within the work of another call. A shutdown does not reject a
     /// nested call, because the outer work would then fail halfway.
@@ -85,15 +115,19 @@ struct Call<'s> {
 }
 
 impl<'s> Call<'s> {
-    fn admit(settings: &'s Settings, id: RecordId) -> Result<Self, Error> {
+    fn admit(
+        settings: &'s Settings,
+        id: RecordId,
+        input: Option<InputHash>,
+    ) -> Result<Self, Error> {
         let is_within_itself = ENCLOSING.try_with(|ids| ids.contains(&id));
         if is_within_itself == Ok(true) {
             let cause = "the work of this call makes a call with the same name and key, which would \
                          wait for itself: give the inner call another name or key";
-            return Err(settings.telemetry.retry_soon(id, ErrorKind::InProgress, cause.into()));
+            return Err(settings.telemetry.in_progress(id, Duration::ZERO, cause.into()));
         }
         let running = settings.redlock.begin_call();
-        let call = Self { settings, id, running, is_nested: is_within_itself.is_ok() };
+        let call = Self { settings, id, input, running, is_nested: is_within_itself.is_ok() };
         if call.running.is_refused() && !call.is_nested {
             return Err(call.stopping());
         }
@@ -104,11 +138,13 @@ impl<'s> Call<'s> {
         self.settings.telemetry.error(self.id, ErrorKind::Stopping, None, None)
     }
 
-    /// Waits for the lock of the record id. Unless the call is nested, a shutdown ends the wait
-    /// with `ErrorKind::Stopping`, because another instance can handle the message.
-    async fn lock(&mut self) -> Result<Guard, Error> {
-        let Settings { redlock, telemetry, .. } = self.settings;
-        let request = redlock.lock(self.id.lock_key()).name(LOCK_NAME).wait(self.settings.wait());
+    /// Waits for the lock of the record id, whose latest run began or ended `running_for` ago. Unless
+    /// the call is nested, a shutdown ends the wait with `ErrorKind::Stopping`, because another
+    /// instance can handle the message.
+    async fn lock(&mut self, running_for: Duration) -> Result<Guard, Error> {
+        let settings = self.settings;
+        let request = settings.redlock.lock(self.id.lock_key()).name(LOCK_NAME);
+        let request = request.ttl(settings.lock_ttl()).wait(settings.wait());
         let locked = if self.is_nested {
             Some(request.await)
         } else {
@@ -120,10 +156,10 @@ impl<'s> Call<'s> {
         match locked {
             Some(Ok(guard)) => Ok(guard),
             Some(Err(error)) if error.is_contended() => {
-                Err(telemetry.retry_soon(self.id, ErrorKind::InProgress, error.into()))
+                Err(settings.telemetry.in_progress(self.id, delay_after(running_for), error.into()))
             }
             Some(Err(error)) if !error.is_closed() => {
-                Err(telemetry.unavailable(self.id, error.retry_after(), error.into()))
+                Err(settings.unavailable(self.id, error.retry_after(), error.into()))
             }
             Some(Err(_)) | None => Err(self.stopping()),
         }
@@ -131,36 +167,26 @@ impl<'s> Call<'s> {
 
     /// Reads the record again under its lock, and stores an in-progress record if the work may run.
     async fn begin(self, guard: Guard, known: Known, label: Label) -> Result<Started<'s>, Error> {
-        let Self { settings, id, running, .. } = self;
+        let Self { settings, id, input, running, .. } = self;
         let telemetry = &settings.telemetry;
         let lease = guard.lease().clone();
-        let lock = CallLock { guard: Arc::new(guard), call: running };
+        let redlock = Arc::clone(&settings.redlock);
+        let lock = CallLock { guard: Arc::new(guard), call: running, redlock };
         let store = Arc::clone(&settings.store);
         // Pass `Reruns::Allowed` even if this instance has no `rerun_after`. Another instance may
         // have that setting, for example during a deployment, and may replace our in-progress
         // record.
         let mut record = RunningRecord::new(lock, store, id, Some(lease.clone()), Reruns::Allowed);
 
-        let mut plan = Plan::new(None, label);
+        let mut plan = None;
         let decide = |interrupted: Option<Attempt>| {
-            let earlier = interrupted.map(|attempt| settings.with_end(attempt));
-            if let Some(earlier) = earlier {
-                let until_rerun = settings.until_rerun(&earlier);
-                if until_rerun != Some(Duration::ZERO) {
-                    return Err(Box::new(TooEarly {
-                        earlier,
-                        until_rerun,
-                        has_crashed: interrupted != Some(earlier),
-                    }));
-                }
-            }
-            plan = Plan::new(earlier, label);
-            Ok(plan.attempt)
+            let earlier =
+                interrupted.map(|found| check_rerun(settings, input, found)).transpose()?;
+            Ok::<_, Box<Refusal>>(plan.insert(Plan::new(settings, earlier, input, label)).attempt)
         };
         let start = begin(&mut record, known, decide).await;
-        match start.map_err(|error| telemetry.unavailable(id, None, error))? {
-            Start::Run => {
-                let Plan { attempt, earlier, started } = plan;
+        match (start.map_err(|error| settings.unavailable(id, None, error))?, plan) {
+            (Start::Run, Some(Plan { attempt, earlier, started })) => {
                 record.writer().guard.keep_on_close();
                 let run =
                     Run { settings, id, record: Some(record), lease, attempt, earlier, started };
@@ -169,28 +195,44 @@ impl<'s> Call<'s> {
                     Some(cancellation) => Err(run.give_up(cancellation).await),
                 }
             }
-            Start::Replay(finished) => Ok(Started::Replay(id, finished)),
-            Start::Interrupted(too_early) => {
-                let TooEarly { earlier, until_rerun, has_crashed } = *too_early;
-                // Store the estimated end of a crashed run, so that the delay counts from a fixed
-                // time. Otherwise each call would take its own current time as the end, and the
-                // delay would not begin until the run's timeout had expired.
-                if has_crashed && until_rerun.is_some() {
-                    record.replace(earlier).await;
+            (Start::Replay(finished), _) => replay(settings, id, input, finished),
+            (Start::Interrupted(refusal), _) => {
+                // Store the end of a crashed run, so that `rerun_after` and `--older-than` count
+                // from a fixed time. Otherwise each call would take its own current time as the end,
+                // until the run's timeout had expired.
+                if refusal.has_crashed {
+                    record.store_end(refusal.ended).await;
                 }
-                Err(telemetry.refused(id, until_rerun))
+                Err(refusal.error(settings, id))
             }
-            Start::NeedsToken => {
+            (Start::NeedsToken, _) => {
                 let cause = "the interrupted run had a lock with a fencing token, and this lock has \
                              none: rerun the work with a `Redlock` that has `Safety::Guarded`";
                 Err(telemetry.error(id, ErrorKind::OutcomeUnknown, None, Some(cause.into())))
             }
-            Start::Superseded => {
-                let cause = "the lock was lost, and another call has written the record";
-                Err(telemetry.retry_soon(id, ErrorKind::InProgress, cause.into()))
+            (Start::Superseded | Start::Run, _) => {
+                let cause = "the lock was lost, so another call may have written the record";
+                Err(telemetry.in_progress(id, Duration::ZERO, cause.into()))
             }
         }
     }
+}
+
+/// Decides whether a call with this input may repeat the `interrupted` run. If so, returns the
+/// record of that run, with its end. The caller has to hold the lock of the record.
+fn check_rerun(
+    settings: &Settings,
+    input: Option<InputHash>,
+    interrupted: Attempt,
+) -> Result<Attempt, Box<Refusal>> {
+    let has_crashed = !interrupted.has_end();
+    let ended = settings.with_delay(interrupted.with_end(Some(settings.timeout)));
+    let is_key_reused = differ(input, ended.run_info.input);
+    let until_rerun = settings.until_rerun(&ended);
+    if is_key_reused || until_rerun != Some(Duration::ZERO) {
+        return Err(Box::new(Refusal { ended, has_crashed, is_key_reused, until_rerun }));
+    }
+    Ok(ended)
 }
 
 /// The fields of a [`Run`] that are chosen before its in-progress record is stored. `Run` documents
@@ -202,21 +244,36 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(earlier: Option<Attempt>, label: Label) -> Self {
+    fn new(
+        settings: &Settings,
+        earlier: Option<Attempt>,
+        input: Option<InputHash>,
+        label: Label,
+    ) -> Self {
         let started = Instant::now();
-        let now = unix_now();
-        let started_at = earlier.map_or(now, |earlier| earlier.started_at);
-        let attempt = Attempt::new(RUNNING, started_at, NEVER);
-        Self { attempt: attempt.with_latest_at(Some(now)).with_label(label), earlier, started }
+        let mut attempt = Attempt::of_new_run(RUNNING, earlier.as_ref(), NEVER).with_label(label);
+        attempt.run_info.timeout_seconds = Some(whole_seconds(settings.timeout));
+        attempt.run_info.input = input.or_else(|| earlier?.run_info.input);
+        Self { attempt, earlier, started }
     }
 }
 
-/// An interrupted run whose work may not run again yet, or not at all.
-struct TooEarly {
-    /// The in-progress record of the interrupted run, with the end of that run in `latest_at`.
-    earlier: Attempt,
-    until_rerun: Option<Duration>,
-    /// True if the run did not store its end, as after a crash. The end in `earlier` is then an
-    /// estimate, which the store does not have yet.
+/// An interrupted run that this call may not repeat.
+struct Refusal {
+    /// The in-progress record of the interrupted run, with its end.
+    ended: Attempt,
+    /// True if the run did not store its end. The end in `ended` is then an estimate, which the
+    /// store does not have yet.
     has_crashed: bool,
+    is_key_reused: bool,
+    until_rerun: Option<Duration>,
+}
+
+impl Refusal {
+    fn error(&self, settings: &Settings, id: RecordId) -> Error {
+        if self.is_key_reused {
+            return settings.telemetry.key_reused(id);
+        }
+        settings.telemetry.refused(id, self.until_rerun)
+    }
 }

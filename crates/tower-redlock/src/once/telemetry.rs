@@ -34,6 +34,7 @@ pub(super) struct Telemetry {
     unavailable: LastWarning,
     not_stored: LastWarning,
     unusable: LastWarning,
+    reused: LastWarning,
 }
 
 impl Telemetry {
@@ -48,8 +49,8 @@ impl Telemetry {
     /// increase would miss the first incident.
     pub(super) fn register(&self) {
         self.registered.call(|| {
-            for kind in [ErrorKind::OutcomeUnknown, ErrorKind::AlreadyDone, ErrorKind::Unavailable]
-            {
+            use ErrorKind::{AlreadyDone, KeyReused, OutcomeUnknown, Unavailable};
+            for kind in [OutcomeUnknown, AlreadyDone, KeyReused, Unavailable] {
                 self.add(Outcome::Failed(kind), 0);
             }
         });
@@ -69,6 +70,7 @@ impl Telemetry {
             Outcome::Failed(ErrorKind::Stopping) => "stopping",
             Outcome::Failed(ErrorKind::OutcomeUnknown) => "outcome_unknown",
             Outcome::Failed(ErrorKind::AlreadyDone) => "already_done",
+            Outcome::Failed(ErrorKind::KeyReused) => "key_reused",
             Outcome::Failed(ErrorKind::Invalid) => "invalid",
         };
         let name = || Arc::clone(&self.name);
@@ -77,7 +79,7 @@ impl Telemetry {
         );
     }
 
-    /// Counts a failed call, and returns its error.
+    /// Returns an error. [`Once::run`](super::Once::run) counts the errors that it returns.
     pub(super) fn error(
         &self,
         id: RecordId,
@@ -85,20 +87,35 @@ impl Telemetry {
         retry_after: Option<Duration>,
         source: Option<BoxError>,
     ) -> Error {
-        self.count(Outcome::Failed(kind));
         let retry_after = retry_after.map(|wait| wait.max(MIN_RETRY_AFTER));
         Error(Box::new(Details { kind, name: Arc::clone(&self.name), id, retry_after, source }))
     }
 
-    /// Counts a failed call, and returns an error whose `retry_after` is [`MIN_RETRY_AFTER`].
-    pub(super) fn retry_soon(&self, id: RecordId, kind: ErrorKind, source: BoxError) -> Error {
-        self.error(id, kind, Some(MIN_RETRY_AFTER), Some(source))
+    /// Returns the error for a key that somebody else has locked.
+    pub(super) fn in_progress(
+        &self,
+        id: RecordId,
+        retry_after: Duration,
+        source: BoxError,
+    ) -> Error {
+        self.error(id, ErrorKind::InProgress, Some(retry_after), Some(source))
+    }
+
+    pub(super) fn key_reused(&self, id: RecordId) -> Error {
+        warn_if_due!(
+            self.reused,
+            name = &*self.name,
+            %id,
+            "a call is refused, because an earlier call with its key had another input: give each \
+             operation its own key"
+        );
+        self.error(id, ErrorKind::KeyReused, None, None)
     }
 
     pub(super) fn unavailable(
         &self,
         id: RecordId,
-        retry_after: Option<Duration>,
+        retry_after: Duration,
         source: BoxError,
     ) -> Error {
         warn_if_due!(
@@ -108,7 +125,6 @@ impl Telemetry {
             "a call is refused, because the lock servers or the store are unavailable: find the \
              cause with `redlock doctor`"
         );
-        let retry_after = retry_after.unwrap_or(MIN_RETRY_AFTER);
         self.error(id, ErrorKind::Unavailable, Some(retry_after), Some(source))
     }
 
@@ -148,7 +164,7 @@ impl Telemetry {
             %id,
             reason,
             "the value of a call is not stored, so later calls with its key get `AlreadyDone`: \
-             return a small value that serializes as JSON, such as an id"
+             return a small value that JSON keeps unchanged, such as an id"
         );
     }
 

@@ -4,41 +4,49 @@
 //! module never include serde's message.
 
 use std::any::type_name;
+use std::mem::discriminant;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::BoxError;
 use crate::records::Record;
-use crate::records::call::ENDED;
-
-/// The largest value that is stored, in bytes of JSON.
-const MAX_BYTES: usize = 1024 * 1024;
-
-/// The `Content-Type` of a record that `Once` has stored. It distinguishes a value of the work from
-/// an HTTP response that was stored under the same id when the record was reconciled.
-const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/vnd.redlock.once+json");
+use crate::records::call::{MAX_VALUE_BYTES, MEDIA_TYPE};
 
 /// Returns the JSON of a value, or the reason why the value is not stored.
-pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, String> {
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, String> {
+    let name = type_name::<T>();
     let Ok(json) = serde_json::to_vec(value) else {
-        return Err(format!("`{}` can't be serialized as JSON", type_name::<T>()));
+        return Err(format!("`{name}` can't be serialized as JSON"));
     };
-    if json.len() > MAX_BYTES {
+    if json.len() > MAX_VALUE_BYTES {
         return Err(format!("its JSON has {} bytes, and the limit is 1 MiB", json.len()));
+    }
+    let Ok(read) = serde_json::from_slice::<T>(&json) else {
+        return Err(format!("`{name}` can't be read back from its JSON"));
+    };
+    // `T` need not implement `PartialEq`, so compare the variants, and the JSON of both values.
+    let is_same_variant = discriminant(&read) == discriminant(value);
+    let is_same_json = serde_json::to_vec(&read).is_ok_and(|again| has_same_bytes(&json, &again));
+    if !(is_same_variant && is_same_json) {
+        return Err(format!("`{name}` would be read back from its JSON as another value"));
     }
     Ok(json.into())
 }
 
-/// Builds the completed record of a run. If `json` is `None`, the record has no value, and only
-/// says that the work was done.
-pub(super) fn record(json: Option<Bytes>, expires_at: u64) -> Record {
-    let mut headers = HeaderMap::new();
-    headers.insert(CONTENT_TYPE, MEDIA_TYPE);
-    Record::new(ENDED, StatusCode::OK, headers, json, expires_at)
+/// Returns true if two texts have the same bytes in any order. The order is ignored because that of
+/// a `HashSet` or a `HashMap` changes when it is read back.
+fn has_same_bytes(one: &[u8], other: &[u8]) -> bool {
+    let counts = |text: &[u8]| {
+        let mut counts = [0_usize; 256];
+        for byte in text {
+            counts[usize::from(*byte)] += 1;
+        }
+        counts
+    };
+    one == other || counts(one) == counts(other)
 }
 
 /// Returns the value in a record, or the reason why it has none.
@@ -56,7 +64,10 @@ pub(super) fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, BoxError
     if !record.headers.get(CONTENT_TYPE).is_some_and(|stored| *stored == MEDIA_TYPE) {
         return Err("it was settled without a value".into());
     }
-    let json = record.body.as_ref().ok_or("its value was too large, or could not be serialized")?;
+    let json = record
+        .body
+        .as_ref()
+        .ok_or("its value was too large, or JSON could not keep it unchanged")?;
     serde_json::from_slice(json).map_err(|error| {
         let column = error.column();
         format!("its JSON does not match `{}` at column {column}", type_name::<T>()).into()

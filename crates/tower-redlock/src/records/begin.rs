@@ -4,11 +4,12 @@
 //! looks again under the lock, and stores the in-progress record (an [`Attempt`]) if the work may
 //! run.
 
+use super::attempt::Attempt;
 use super::id::RecordId;
 use super::running::{Read, Reruns, RunningRecord};
 use super::store::erased::Store;
 use super::store::record::Record;
-use super::store::{Attempt, Begun, Entry};
+use super::store::{Begun, Entry};
 use super::writer::Writer;
 use crate::BoxError;
 use crate::store_call::in_time;
@@ -59,8 +60,7 @@ pub(crate) enum Start<R> {
     /// has no token. A missing token counts as zero, so the store rejects every write to this entry
     /// under the current lock.
     NeedsToken,
-    /// Another holder of the lock has written the entry since it was read, so the caller must have
-    /// lost its lock.
+    /// The caller has lost its lock, so another holder may have written the entry since it was read.
     Superseded,
 }
 
@@ -98,6 +98,11 @@ pub(crate) async fn begin<W: Writer, R>(
         Some(Entry::Unfinished(attempt)) => Some(attempt),
         None => None,
     };
+    // An `Attempt` proves an interruption only if the lock is still held after the read. Otherwise
+    // the `Attempt` may belong to a later holder of the lock, or may have been removed since.
+    if interrupted.is_some() && record.target.has_lost_lock() {
+        return Ok(Start::Superseded);
+    }
     record.target.is_rerun = interrupted.is_some();
     let attempt = match decide(interrupted) {
         Ok(attempt) => attempt,

@@ -15,8 +15,8 @@ use sha2::{Digest, Sha256};
 /// [`fingerprint`](crate::idempotency::IdempotencyLayer::fingerprint) to exclude short secrets,
 /// such as a PIN, from the hash.
 ///
-/// The records of [`Once`](crate::Once) have constant fingerprints, because `Once` does not compare
-/// payloads.
+/// The records of [`Once`](crate::Once) have constant fingerprints, and keep the hash of their
+/// input in another field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub(super) [u8; 32]);
 

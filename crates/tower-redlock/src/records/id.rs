@@ -63,6 +63,10 @@ impl RecordId {
         Self { hash }
     }
 
+    pub(crate) fn as_bytes(&self) -> &[u8; 32] {
+        &self.hash
+    }
+
     /// Reads the id of the request that an alias record points to. An alias record stores that id
     /// in its fingerprint field; see `Attempt::alias_of`.
     pub(crate) fn from_alias(fingerprint: Fingerprint) -> Self {

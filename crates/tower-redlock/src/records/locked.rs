@@ -5,15 +5,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use redlock_core::{Guard, Key, Lease, LockRequest, Redlock};
 
+use super::attempt::Attempt;
 use super::begin::{Known, Start, begin};
+use super::call::is_call;
+use super::clock::unix_seconds;
 use super::id::RecordId;
 use super::running::{Reruns, RunningRecord};
 use super::store::erased::Store;
-use super::store::record::{Record, unix_seconds};
-use super::store::{Attempt, RecordStore, WriteResult};
+use super::store::record::Record;
+use super::store::{RecordStore, WriteResult};
 use super::writer::{WriteProblem, Writer};
 use crate::store_call::in_time;
 use crate::{Boundary, BoxError, BoxFuture};
@@ -38,8 +42,8 @@ pub struct LockedRecord {
 }
 
 /// The [`Writer`] for [`LockedRecord::lock_if`], which drops a slow write instead of finishing it
-/// in the background. That write only stores an existing [`Attempt`] again, so the work counts as
-/// interrupted whether or not the write is applied.
+/// in the background. That write only stores an existing [`Attempt`] again, or adds its end, so the
+/// work counts as interrupted whether or not the write is applied.
 struct GivesUp;
 
 impl Writer for GivesUp {
@@ -49,7 +53,8 @@ impl Writer for GivesUp {
 }
 
 impl LockedRecord {
-    /// Acquires the lock of `id` without waiting, and reads its in-progress record.
+    /// Acquires the lock of `id` without waiting, and reads its in-progress record. If that record
+    /// belongs to a crashed run of `Once`, this function stores the end of the run.
     ///
     /// Returns `None` if the store has no in-progress record with this id, or if somebody else
     /// holds the lock, as while the work is still running.
@@ -63,7 +68,8 @@ impl LockedRecord {
         id: RecordId,
     ) -> Result<Option<Self>, BoxError> {
         store.inherit_key_prefix(redlock.config().key_prefix());
-        Self::lock_if(redlock.lock_all([id.lock_key()]), store, id, &mut |_| true).await
+        let request = redlock.lock_all([id.lock_key()]).wait(Duration::ZERO);
+        Self::lock_if(request, store, id, &mut |_| true).await
     }
 
     /// Like [`lock`](Self::lock), but acquires the lock with `request`, which must be for the lock
@@ -77,7 +83,7 @@ impl LockedRecord {
         Box::pin(async move {
             // Always renew the lock. `request` may come from a layer that has renewal turned off,
             // but the layer's TTL was chosen for a handler, and not for a recovery.
-            let guard = match request.wait(Duration::ZERO).renew(true).await {
+            let guard = match request.renew(true).await {
                 Ok(guards) => guards.into_iter().next(),
                 Err(error) if error.is_contended() => return Ok(None),
                 Err(error) => return Err(error.into()),
@@ -94,6 +100,8 @@ impl LockedRecord {
                 let attempt =
                     found.filter(|attempt| attempt.alias_of().is_none() && accepts(attempt));
                 let attempt = attempt.ok_or(())?;
+                let is_call = is_call(attempt.fingerprint);
+                let attempt = if is_call { attempt.with_end(None) } else { attempt };
                 // If `latest_at` is missing, store its upper bound from `idle_since`. No run can
                 // begin while this lock is held, so the stored time is not too early. If the bound
                 // were not stored, each recovery pass would compute it again. With a distant expiry
@@ -143,8 +151,21 @@ impl LockedRecord {
         self.complete(record).await
     }
 
-    /// Replaces the in-progress record with `record`, and releases the lock.
+    /// Marks a call of `Once` as done, with `json` as its value, and releases the lock. The new
+    /// record never expires.
+    ///
+    /// # Errors
+    ///
+    /// An error of the store. The write may or may not have been applied.
+    pub async fn complete_with_value(self, json: Bytes) -> Result<WriteResult, BoxError> {
+        let record = Record::of_call(Some(json), self.attempt.expires_at);
+        self.complete(record).await
+    }
+
+    /// Replaces the in-progress record with `record`, and releases the lock. The record of a call
+    /// keeps its input.
     pub(crate) async fn complete(self, record: Record) -> Result<WriteResult, BoxError> {
+        let record = record.with_input(self.attempt.run_info.input);
         let status = record.status.as_u16();
         let written = in_time(self.store.save(&self.id, record, self.guard.fencing_token())).await;
         self.log_and_release(written, "completed", Some(status)).await

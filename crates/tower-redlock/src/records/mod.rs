@@ -34,24 +34,30 @@
 //!
 //! For any other database, implement [`RecordStore`].
 
+pub(crate) mod attempt;
 pub(crate) mod begin;
 pub(crate) mod call;
+pub(crate) mod clock;
 pub(crate) mod fingerprint;
 pub(crate) mod id;
 mod label;
 mod late_write;
 pub(crate) mod locked;
+pub(crate) mod rerun;
+pub(crate) mod run_info;
 pub(crate) mod running;
 pub(crate) mod store;
 pub(crate) mod writer;
 
+pub use self::attempt::Attempt;
 pub use self::fingerprint::Fingerprint;
 pub use self::id::{InvalidRecordId, RecordId};
 pub use self::label::Label;
+pub use self::run_info::RunInfo;
 pub use self::store::admission::Admission;
 pub use self::store::memory::MemoryRecords;
 pub use self::store::record::Record;
 pub use self::store::redis::{Persistence, RedisRecords};
 #[cfg(feature = "sql")]
 pub use self::store::sql::{RecordPool, SqlRecords};
-pub use self::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+pub use self::store::{Begun, Entry, Existing, RecordStore, WriteResult};

@@ -23,7 +23,7 @@
 //! replace that `Attempt`, so it may be removed even after the lock has ended.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, select};
@@ -31,14 +31,17 @@ use redlock_core::{FencingToken, Lease};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
+use super::attempt::Attempt;
 use super::id::RecordId;
 use super::late_write::{Write, await_or_detach};
+use super::run_info::RunInfo;
 use super::store::erased::Store;
 use super::store::record::Record;
-use super::store::{Attempt, Begun, Entry, Existing, WriteResult, is_refused};
+use super::store::{Begun, Entry, Existing, WriteResult, is_refused};
 use super::writer::{WriteProblem, Writer};
 use crate::BoxError;
 use crate::cause::Escaped;
+use crate::last_warning::{LastWarning, warn_if_due};
 use crate::store_call::{STORE_WAIT, in_time, no_answer, within};
 
 /// For how long a background task keeps waiting for a write to the store, or repeating it.
@@ -75,6 +78,9 @@ const WRITE_OVERHEAD: usize = 7 * 1024;
 /// The maximum number of [`REPEATED`] permits that one write takes. With this cap, 1,000 responses
 /// can be retried at the same time, however large they are.
 const MAX_WRITE_COST: u32 = REPEATED_BYTES / 1000;
+
+/// A fencing token that no lock reaches, because tokens stay below 2^53.
+const ABOVE_ALL_TOKENS: FencingToken = FencingToken::new((1 << 53) - 1);
 
 /// The policy for a retry of interrupted work.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -214,18 +220,45 @@ impl<W: Writer> RunningRecord<W> {
         }
     }
 
-    /// Replaces the stored [`Attempt`] with `attempt`. Call this if the work has ended without a
-    /// result.
-    pub(crate) async fn replace(&self, attempt: Attempt) {
+    /// Like [`save`](Self::save), but also replaces an [`Attempt`] that was stored under a later
+    /// lock. Call this only with a result that stays true whatever a later run does.
+    pub(crate) async fn save_over_any_attempt(mut self, record: Record) {
+        self.target.token = Some(ABOVE_ALL_TOKENS);
+        self.save(record, true).await;
+    }
+
+    /// Replaces the stored [`Attempt`] with `attempt`. Returns true if the store has confirmed that.
+    pub(crate) async fn replace(&self, attempt: Attempt) -> bool {
         let Target { store, id, token, .. } = &self.target;
-        if token.is_some() {
-            self.write_last(LastWrite::Replace(attempt), true).await;
-            return;
-        }
-        if self.target.holds_lock()
-            && let Err(error) = in_time(store.begin(id, attempt, Existing::Replace, None)).await
+        let written = if token.is_some() {
+            self.write_last(LastWrite::Replace(attempt), true).await
+        } else if self.target.has_lost_lock() {
+            None
+        } else {
+            let written = in_time(store.begin(id, attempt, Existing::Replace, None)).await;
+            written.inspect_err(|error| W::warn(id, WriteProblem::Failed(error))).ok()
+        };
+        written == Some(WriteResult::Stored)
+    }
+
+    /// Replaces the stored [`Attempt`] with `ended`, which has the end of an interrupted run. Then
+    /// reads the record back, to warn of a custom store that drops its `run_info`. A run that
+    /// succeeds never pays for that read.
+    pub(crate) async fn store_end(&self, ended: Attempt) {
+        static DROPPED_FIELD: LazyLock<LastWarning> = LazyLock::new(LastWarning::default);
+        let Target { store, id, .. } = &self.target;
+        if self.replace(ended).await
+            && let Ok(Some(Entry::Unfinished(stored))) = in_time(store.find(id)).await
+            && stored.run_info == RunInfo::default()
+            && !self.target.has_lost_lock()
         {
-            W::warn(id, WriteProblem::Failed(&error));
+            warn_if_due!(
+                DROPPED_FIELD,
+                %id,
+                "the store drops `Attempt::run_info`, so an interrupted call accepts any input, and \
+                 the delay of an interrupted request never ends: let your `RecordStore` keep the \
+                 bytes of `RunInfo::encode`"
+            );
         }
     }
 
@@ -276,6 +309,12 @@ impl<W: Writer> RunningRecord<W> {
 impl Target {
     fn holds_lock(&self) -> bool {
         self.lease.as_ref().is_some_and(|lease| !lease.remaining().is_zero())
+    }
+
+    /// Returns true if the writer had a lease, and that lease has ended. A request that runs without
+    /// a lock on the servers has no lease to lose.
+    pub(super) fn has_lost_lock(&self) -> bool {
+        self.lease.is_some() && !self.holds_lock()
     }
 
     /// Tries to remove the [`Attempt`] after [`EARLY_ABORT_DELAY`], while the write that stores it

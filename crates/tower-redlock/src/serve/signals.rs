@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 #[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -11,6 +12,14 @@ use tokio::signal::windows::{CtrlBreak, CtrlC, CtrlClose, CtrlShutdown};
 use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};
 
 use crate::BoxFuture;
+
+/// True once `serve` or [`stop_signal`] has received a signal of the operating system.
+static HAS_RECEIVED_SIGNAL: AtomicBool = AtomicBool::new(false);
+
+/// Returns true if the whole process was asked to stop, and not only one of its servers.
+pub(super) fn is_process_stopping() -> bool {
+    HAS_RECEIVED_SIGNAL.load(Ordering::Acquire)
+}
 
 /// Returns a future that completes when the process is asked to stop: by SIGTERM, which containers
 /// and systemd send, or by ctrl-c. On Windows, the signals are ctrl-c, ctrl-break, a closed console
@@ -70,6 +79,13 @@ impl Stop {
     }
 }
 
+impl Signals {
+    async fn next(&mut self) {
+        self.receive().await;
+        HAS_RECEIVED_SIGNAL.store(true, Ordering::Release);
+    }
+}
+
 #[cfg(unix)]
 struct Signals {
     terminate: Signal,
@@ -84,7 +100,7 @@ impl Signals {
         Ok(Self { terminate, interrupt })
     }
 
-    async fn next(&mut self) {
+    async fn receive(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -108,7 +124,7 @@ impl Signals {
         Ok(Self { interrupt, stop, close: ctrl_close()?, shutdown: ctrl_shutdown()? })
     }
 
-    async fn next(&mut self) {
+    async fn receive(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.stop.recv() => {}

@@ -257,7 +257,7 @@ async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
     let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
     let invoices = Once::new("invoices", redlock, store.clone(), Duration::MAX);
     let call =
-        async |key| invoices.run::<(String, String), _>(key, async |_| panic!("a run")).await;
+        async |key| invoices.run::<(String, String), _>(key, (), async |_| panic!("a run")).await;
 
     let unfinished = store.unfinished(9).await.unwrap();
     let labels: BTreeSet<_> =
@@ -275,7 +275,7 @@ async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
     }
     let rerunning = invoices.clone().rerun_after(Duration::ZERO);
     for key in ["failed", "crashed\nü"] {
-        assert!(rerunning.run(key, async |cx| Ok(cx.is_rerun())).await.unwrap());
+        assert!(rerunning.run(key, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
     }
 }
 

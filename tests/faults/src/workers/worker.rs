@@ -92,7 +92,7 @@ impl Worker {
         let is_impatient = fastrand::u8(..100) < 5;
         let patience =
             if is_impatient { STEP.mul_f64(4.0 * fastrand::f64()) } else { Duration::MAX };
-        let call = self.invoices.run(invoice, async |cx| {
+        let call = self.invoices.run(invoice, (), async |cx| {
             let key = String::from_utf8_lossy(cx.lease().key().as_bytes()).into_owned();
             let is_first = self.unreturned.lock().insert(key.clone());
             let result = self.charge(invoice, &cx).await;

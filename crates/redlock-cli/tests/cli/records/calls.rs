@@ -17,7 +17,8 @@ fn invoices<S: RecordStore>(shop: &Shop, store: S) -> Once<S> {
 
 /// Leaves an interrupted call, and returns its id once its lock is free.
 async fn interrupt(shop: &Shop, invoices: &Once<impl RecordStore>, key: &str) -> String {
-    let failed = invoices.run::<u8, _>(key, async |_| Err("no answer".into())).await.unwrap_err();
+    let failed =
+        invoices.run::<u8, _>(key, (), async |_| Err("no answer".into())).await.unwrap_err();
     eventually(HANG, "the release", async || {
         shop.fleet[0].keys().await.iter().all(|key| !key.contains("idempotency:"))
     })
@@ -26,7 +27,7 @@ async fn interrupt(shop: &Shop, invoices: &Once<impl RecordStore>, key: &str) ->
 }
 
 async fn call(invoices: &Once<impl RecordStore>, key: &str) -> Result<u8, ErrorKind> {
-    invoices.run(key, async |_| Ok(7)).await.map_err(|error: Error| error.kind())
+    invoices.run(key, (), async |_| Ok(7)).await.map_err(|error: Error| error.kind())
 }
 
 /// Repeats `settle --not-done` until the attempt is older than a second.

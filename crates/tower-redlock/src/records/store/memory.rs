@@ -9,10 +9,13 @@ use std::sync::{Arc, Once};
 use http::HeaderMap;
 use parking_lot::Mutex;
 use redlock_core::FencingToken;
+use tokio::time::Instant;
 
 use super::record::Record;
-use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+use super::{Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::records::attempt::Attempt;
+use crate::records::clock::unix_now;
 use crate::records::id::RecordId;
 
 /// A store that keeps its records in the memory of this process, for tests.
@@ -32,6 +35,9 @@ use crate::records::id::RecordId;
 /// that is already running still stores its response, even if that exceeds a limit.
 ///
 /// Clones share their records, so several layers can use one store.
+///
+/// In-progress records age by tokio's clock. So in a test with paused time, a `sleep` lets the delay
+/// of `rerun_after` or the `min_age` of a recovery task pass. Records expire by the wall clock.
 ///
 /// ```
 /// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
@@ -59,6 +65,8 @@ struct StoredEntry {
     entry: Entry,
     token: Option<FencingToken>,
     cost: usize,
+    /// When the entry was written, by tokio's clock and as a Unix time.
+    written_at: (Instant, u64),
 }
 
 /// The error for a new request in a full store.
@@ -150,7 +158,7 @@ impl RecordStore for MemoryRecords {
         let mut records = self.records.lock();
         records.remove_expired();
         if let Some(stored) = records.by_id.get(id) {
-            return Ok(Some(stored.entry.clone()));
+            return Ok(Some(stored.read()));
         }
         // If the store is full, fail already in this lookup. With `Unfinished::Rerun` no
         // in-progress record is written, so this is the last chance to reject the request before
@@ -211,7 +219,9 @@ impl RecordStore for MemoryRecords {
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let records = self.records.lock();
         let attempts = records.by_id.iter().filter_map(|(id, stored)| match stored.entry {
-            Entry::Unfinished(attempt) if !stored.entry.has_expired() => Some((*id, attempt)),
+            Entry::Unfinished(attempt) if !stored.entry.has_expired() => {
+                Some((*id, stored.aged(attempt)))
+            }
             _ => None,
         });
         let mut attempts: Vec<_> = attempts.collect();
@@ -245,7 +255,7 @@ impl MemoryRecords {
             stored.is_unfinished() && attempts == Existing::Replace && stored.token <= token
         };
         if let Some(kept) = existing.filter(|stored| !may_replace(stored)) {
-            return Ok(Begun::Found(kept.entry.clone()));
+            return Ok(Begun::Found(kept.read()));
         }
         // Only a new in-progress record needs room. A response is stored even in a full store,
         // because its work is already done.
@@ -253,7 +263,8 @@ impl MemoryRecords {
             self.check_room(&records)?;
         }
         records.remove(id);
-        records.insert(*id, StoredEntry { entry, token, cost });
+        let written_at = (Instant::now(), unix_now());
+        records.insert(*id, StoredEntry { entry, token, cost, written_at });
         Ok(Begun::Stored)
     }
 }
@@ -268,6 +279,29 @@ fn written(begun: &Begun) -> WriteResult {
 }
 
 impl StoredEntry {
+    fn read(&self) -> Entry {
+        match &self.entry {
+            Entry::Unfinished(attempt) => Entry::Unfinished(self.aged(*attempt)),
+            finished => finished.clone(),
+        }
+    }
+
+    /// Moves the times of `attempt` back by the time for which tokio's clock has run ahead of the
+    /// wall clock since the write. Unless tokio's clock is paused, that is zero.
+    fn aged(&self, mut attempt: Attempt) -> Attempt {
+        // The `started_at` of an alias is a marker, and not a time.
+        if attempt.alias_of().is_some() {
+            return attempt;
+        }
+        let (instant, unix_time) = self.written_at;
+        let by_tokio = instant.elapsed().as_secs();
+        let lead = by_tokio.saturating_sub(unix_now().saturating_sub(unix_time));
+        attempt.started_at = attempt.started_at.saturating_sub(lead);
+        attempt.latest_at = attempt.latest_at.map(|time| time.saturating_sub(lead));
+        attempt.backdated_by = attempt.backdated_by.saturating_add(lead);
+        attempt
+    }
+
     fn is_unfinished(&self) -> bool {
         matches!(self.entry, Entry::Unfinished(_))
     }
@@ -330,8 +364,8 @@ mod tests {
     use http::{HeaderValue, StatusCode};
 
     use super::*;
+    use crate::records::clock::unix_seconds;
     use crate::records::fingerprint::Fingerprint;
-    use crate::records::store::record::unix_seconds;
 
     fn id(number: u8) -> RecordId {
         RecordId::from_bytes([number; 32])

@@ -19,24 +19,17 @@ compile_error!(
 );
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use redlock_core::{FencingToken, Redlock};
 
 use self::admission::Admission;
 use self::memory::MemoryRecords;
-use self::record::{Record, unix_now};
-use super::fingerprint::Fingerprint;
+use self::record::Record;
+use super::attempt::Attempt;
+use super::clock::unix_now;
 use super::id::RecordId;
-use super::label::Label;
 use crate::BoxError;
-
-/// The minimum time for which an in-progress record is stored. It is longer than the default
-/// `keep_for` of 24 hours, because a client may retry after a weekend, and an operator needs time
-/// to find out the outcome of an interrupted request.
-pub(crate) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
 
 /// The storage in which an [`IdempotencyLayer`](crate::IdempotencyLayer) and a
 /// [`Once`](crate::Once) keep their records.
@@ -65,7 +58,8 @@ pub(crate) const KEEP_UNFINISHED: Duration = Duration::from_hours(30 * 24);
 /// These rules ensure that no response is replaced before it expires, and that a request that has
 /// lost its lock can't overwrite what a later request has stored. For example, a request stores its
 /// `Attempt` with token 7 and then loses its lock. A retry replaces the `Attempt` with token 8. If
-/// the first request now calls `save` with token 7, it gets `Superseded`.
+/// the first request now calls `save` with token 7, it gets `Superseded`. `Once` saves each value
+/// with the token 2⁵³ − 1, which is above that of any lock, so a value replaces every `Attempt`.
 ///
 /// # Large expiries
 ///
@@ -140,7 +134,11 @@ pub trait RecordStore: Send + Sync + 'static {
     ///   above 30 days makes this estimate too late, which delays aborting an interrupted request.
     ///   For example, a `keep_for` of 40 days delays it by 10 days. With `Duration::MAX`, the
     ///   request is never aborted.
-    /// - [`Once::rerun_after`](crate::Once::rerun_after) works only with a delay of zero.
+    /// - `rerun_after` works only with a delay of zero.
+    ///
+    /// Store [`Attempt::run_info`] in the same way, with [`RunInfo::encode`](super::RunInfo::encode).
+    /// The docs of that type say what is lost without it. If a store drops the field, a warning is
+    /// logged when the end of an interrupted run is stored.
     ///
     /// # Errors
     ///
@@ -185,7 +183,8 @@ pub trait RecordStore: Send + Sync + 'static {
         }
     }
 
-    /// Stores the response of a request, replacing its in-progress record.
+    /// Stores the response of a request, replacing its in-progress record. Store the record's
+    /// [`trailers`](Record::trailers) too, because `Once` keeps the hash of a call's input there.
     ///
     /// # Errors
     ///
@@ -293,107 +292,6 @@ impl Entry {
             Self::Finished(record) => record.expires_at,
             Self::Unfinished(attempt) => attempt.expires_at,
         }
-    }
-}
-
-/// An in-progress record: it shows that a request has begun, and that no response is stored yet.
-///
-/// The request is either still running, or it was interrupted and its outcome is unknown.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Attempt {
-    /// The fingerprint of the request.
-    pub fingerprint: Fingerprint,
-    /// The time at which the request began, in seconds since the Unix epoch. If retries have run
-    /// the handler again, this remains the start of the first run whose outcome is unknown.
-    pub started_at: u64,
-    /// The time at which the latest run of the handler began, in seconds since the Unix epoch.
-    ///
-    /// It is `None` if the process that wrote the record, or the store, does not keep this time.
-    /// [`Recovery::lock`](crate::idempotency::Recovery::lock) then fills the field with an upper
-    /// bound: the latest time at which that run can have begun.
-    ///
-    /// For an interrupted run of [`Once`](crate::Once), this is the time at which the run ended.
-    pub latest_at: Option<u64>,
-    /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
-    /// [clamp it](RecordStore#large-expiries).
-    pub expires_at: u64,
-    /// A text that tells an operator which work this record belongs to. A store may ignore this
-    /// field.
-    pub label: Label,
-}
-
-impl Attempt {
-    /// Creates an in-progress record without [`latest_at`](Self::latest_at), and with an empty
-    /// label.
-    #[must_use]
-    pub fn new(fingerprint: Fingerprint, started_at: u64, expires_at: u64) -> Self {
-        Self { fingerprint, started_at, latest_at: None, expires_at, label: Label::default() }
-    }
-
-    /// Sets [`latest_at`](Self::latest_at).
-    #[must_use]
-    pub fn with_latest_at(self, latest_at: Option<u64>) -> Self {
-        Self { latest_at, ..self }
-    }
-
-    /// Sets the [`label`](Self::label).
-    #[must_use]
-    pub fn with_label(self, label: Label) -> Self {
-        Self { label, ..self }
-    }
-
-    /// Returns the id of the request that this record points to, if it is an alias. Returns `None`
-    /// for an ordinary in-progress record.
-    ///
-    /// An alias is a [second record](crate::IdempotencyLayer#second-records) of a request, stored
-    /// under another id so that a retry finds the original request. It stands for no work of its
-    /// own, so it needs no recovery.
-    #[must_use]
-    pub fn alias_of(&self) -> Option<RecordId> {
-        // An alias is marked by this start time, the end of the year 9999. Stores list the oldest
-        // in-progress records first, so aliases come last.
-        const ALIAS_START: u64 = 253_402_300_799;
-        (self.started_at == ALIAS_START).then(|| RecordId::from_alias(self.fingerprint))
-    }
-
-    /// Returns the time since the latest run of the handler began, in whole seconds. Without
-    /// [`latest_at`](Self::latest_at), the exact time is unknown, so this method returns a lower
-    /// bound, which may be zero.
-    ///
-    /// ```
-    /// # use std::time::{Duration, SystemTime};
-    /// # use tower_redlock::records::{Attempt, Fingerprint};
-    /// # let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
-    /// # let fingerprint = Fingerprint::from_bytes([0; 32]);
-    /// let attempt = Attempt::new(fingerprint, now - 3600, u64::MAX);
-    /// assert!(attempt.with_latest_at(Some(now - 600)).idle_for() >= Duration::from_secs(600));
-    /// assert_eq!(attempt.idle_for(), Duration::ZERO); // a retry may have begun a moment ago
-    /// # Ok::<(), std::time::SystemTimeError>(())
-    /// ```
-    #[must_use]
-    pub fn idle_for(&self) -> Duration {
-        Duration::from_secs(unix_now().saturating_sub(self.idle_since()))
-    }
-
-    /// Returns the Unix time at which the latest run began, or an upper bound for that time if
-    /// `latest_at` is not stored.
-    pub(crate) fn idle_since(&self) -> u64 {
-        // Each run sets the expiry at least `KEEP_UNFINISHED` after its own start, in all versions
-        // of this crate. So no run began later than `by_expiry`.
-        let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
-        let bound = by_expiry.min(unix_now());
-        self.latest_at.unwrap_or(bound).max(self.started_at)
-    }
-}
-
-impl fmt::Debug for Attempt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Attempt")
-            .field("started_at", &self.started_at)
-            .field("latest_at", &self.latest_at)
-            .field("expires_at", &self.expires_at)
-            .finish_non_exhaustive()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Counts *overdue* requests: those whose record has been in progress for more than [`MIN_AGE`], so
-//! that somebody has to reconcile them. The count is published as a gauge.
+//! Counts *overdue* requests: those that nobody has finished within [`MIN_AGE`], so that somebody
+//! has to reconcile them. `Attempt::is_overdue` has the rule. The count is published as a gauge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::RecordStore;
 use super::cleanup::EveryMinute;
 use super::readable::{Damage, Readable};
-use super::record::unix_now;
 use crate::metric::emit;
 use crate::records::id::RecordId;
 use crate::store_call::in_time;
@@ -90,9 +89,7 @@ impl Overdue {
                         if mem::replace(&mut *known_damage.lock(), damage.clone()) != damage {
                             damage.iter().for_each(Damage::warn);
                         }
-                        let before = unix_now().saturating_sub(MIN_AGE.as_secs());
-                        let old =
-                            attempts.iter().filter(|(_, attempt)| attempt.started_at < before);
+                        let old = attempts.iter().filter(|(_, it)| it.is_overdue(MIN_AGE));
                         store_key.publish(old.map(|(id, _)| *id).collect());
                     }
                     // The error is logged only at the level DEBUG, because the requests that fail

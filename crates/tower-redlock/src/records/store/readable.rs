@@ -4,9 +4,9 @@
 use std::error::Error;
 use std::fmt;
 
-use super::Attempt;
 use crate::BoxError;
 use crate::cause::{Escaped, root_cause};
+use crate::records::attempt::Attempt;
 use crate::records::id::RecordId;
 
 /// The in-progress records of a store that could be decoded, and a summary of the damaged ones.

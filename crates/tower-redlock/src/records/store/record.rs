@@ -1,14 +1,16 @@
 //! The stored response of a request.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH, DATE, PROXY_AUTHENTICATE};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, DATE, PROXY_AUTHENTICATE};
 use http::header::{TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
+use crate::records::call::{ENDED, MEDIA_TYPE};
+use crate::records::clock::unix_now;
 use crate::records::fingerprint::Fingerprint;
+use crate::records::run_info::InputHash;
 
 /// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in
 /// a replay.
@@ -65,6 +67,23 @@ impl Record {
     #[must_use]
     pub fn with_trailers(self, trailers: HeaderMap) -> Self {
         Self { trailers: replayable(trailers), ..self }
+    }
+
+    /// Creates the completed record of a call of `Once`. If `json` is `None`, the record has no
+    /// value, and only says that the work was done.
+    pub(crate) fn of_call(json: Option<Bytes>, expires_at: u64) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, MEDIA_TYPE);
+        Self::new(ENDED, StatusCode::OK, headers, json, expires_at)
+    }
+
+    /// Adds the input of a call. It is a trailer and not a header, so that both fields stay within
+    /// the 64 bytes up to which Redis stores a hash compactly.
+    pub(crate) fn with_input(mut self, input: Option<InputHash>) -> Self {
+        if let Some(input) = input {
+            input.add_to_trailers(&mut self.trailers);
+        }
+        self
     }
 
     /// Returns whether the record has expired.
@@ -134,15 +153,4 @@ fn replayable(mut headers: HeaderMap) -> HeaderMap {
         headers.remove(name);
     }
     headers
-}
-
-/// Returns the current Unix time in seconds.
-pub(crate) fn unix_now() -> u64 {
-    unix_seconds(Duration::ZERO)
-}
-
-/// Returns the Unix time in seconds at which the duration `from_now` will have passed.
-pub(crate) fn unix_seconds(from_now: Duration) -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    now.saturating_add(from_now).as_secs()
 }

@@ -499,7 +499,7 @@ async fn a_client_that_reads_nothing_does_not_keep_a_worker_charging_until_the_e
         };
         let worker = async {
             for invoice in 0.. {
-                invoices.run(invoice, charge).await?;
+                invoices.run(invoice, (), charge).await?;
             }
             Ok::<(), tower_redlock::once::Error>(())
         };

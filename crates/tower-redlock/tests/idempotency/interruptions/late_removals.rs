@@ -96,12 +96,12 @@ async fn a_call_whose_write_fails_after_its_lock_was_lost_leaves_the_next_attemp
     let other = Once::new("a", process(&cluster), Arc::clone(&stalling.store), Duration::MAX);
     let charge_beside = async {
         lose_the_lock(&cluster, &stalling).await;
-        other.run::<(), _>(1, async |_| Err("no answer".into())).await.unwrap_err();
+        other.run::<(), _>(1, (), async |_| Err("no answer".into())).await.unwrap_err();
         stalling.gate.open();
     };
 
-    let (refused, ()) = tokio::join!(stalled.run(1, async |_| Ok(())), charge_beside);
-    let next = other.run(1, async |_| Ok(())).await;
+    let (refused, ()) = tokio::join!(stalled.run(1, (), async |_| Ok(())), charge_beside);
+    let next = other.run(1, (), async |_| Ok(())).await;
 
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(next.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
@@ -139,10 +139,10 @@ async fn a_call_whose_write_is_answered_late_leaves_the_rerun_of_another_instanc
     let other = Once::new("a", process(&cluster), Arc::clone(&stalling.store), Duration::MAX);
     let other = other.rerun_after(Duration::ZERO);
 
-    stalled.run(1, async |_| Ok(false)).await.unwrap_err();
-    other.run::<bool, _>(1, async |_| Err("no answer".into())).await.unwrap_err();
+    stalled.run(1, (), async |_| Ok(false)).await.unwrap_err();
+    other.run::<bool, _>(1, (), async |_| Err("no answer".into())).await.unwrap_err();
     stalling.gate.open();
     redlock.finish_jobs().await;
 
-    assert!(other.run(1, async |cx| Ok(cx.is_rerun())).await.unwrap());
+    assert!(other.run(1, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
 }

@@ -50,7 +50,7 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             let invoices = invoices(&redlock, &store);
             let invoices = if reruns { invoices.rerun_after(DAY) } else { invoices };
             let mut stage = Stage::Starting;
-            let call = invoices.run(1, async |_| {
+            let call = invoices.run(1, (), async |_| {
                 stage = Stage::Working;
                 sleep(STEP).await;
                 stage = Stage::Saving;
@@ -58,7 +58,7 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             });
 
             let Err(_dropped) = timeout(Duration::from_millis(millis), call).await else { break };
-            let next = invoices.run(1, async |_| Ok("second".to_owned())).await;
+            let next = invoices.run(1, (), async |_| Ok("second".to_owned())).await;
 
             let expected = match stage {
                 Stage::Starting => Ok("second"),
@@ -80,8 +80,8 @@ async fn work_that_hangs_is_cancelled_after_five_minutes() {
     let provider = Provider::default();
     let began = Instant::now();
 
-    let error = invoices.run(1, |_| provider.charge_slowly()).await.unwrap_err();
-    let next = invoices.run(1, |_| provider.charge()).await;
+    let error = invoices.run(1, (), |_| provider.charge_slowly()).await.unwrap_err();
+    let next = invoices.run(1, (), |_| provider.charge()).await;
 
     provider.gate.dropped().await;
     assert_eq!(began.elapsed().as_secs(), 300);
@@ -98,8 +98,8 @@ async fn the_timeout_does_not_include_the_wait_for_another_call() {
         result
     };
 
-    let first = invoices.run(1, |_| after(9, Err(not_done("down"))));
-    let second = invoices.run(1, |_| after(9, Ok(())));
+    let first = invoices.run(1, (), |_| after(9, Err(not_done("down"))));
+    let second = invoices.run(1, (), |_| after(9, Ok(())));
     let (first, second) = tokio::join!(biased; first, second);
 
     assert_eq!(kind(first), ErrorKind::NotDone);
@@ -113,17 +113,17 @@ async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
     let hang = async |_| pending::<Result<bool, Failure>>().await;
     let wait_of_rerun = async |key| {
         let began = Instant::now();
-        assert!(job.run(key, async |cx| Ok(cx.is_rerun())).await.unwrap());
+        assert!(job.run(key, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
         began.elapsed()
     };
 
-    job.run("timed out", hang).await.unwrap_err();
+    job.run("timed out", (), hang).await.unwrap_err();
     assert!(wait_of_rerun("timed out").await >= TTL - SECOND);
 
-    timeout(SECOND, job.run("dropped", hang)).await.unwrap_err();
+    timeout(SECOND, job.run("dropped", (), hang)).await.unwrap_err();
     assert!(wait_of_rerun("dropped").await >= TTL - SECOND);
 
-    job.run::<bool, _>("failed", async |_| Err("no answer".into())).await.unwrap_err();
+    job.run::<bool, _>("failed", (), async |_| Err("no answer".into())).await.unwrap_err();
     assert!(wait_of_rerun("failed").await < SECOND);
 
     let in_task = job.clone();
@@ -133,7 +133,7 @@ async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
             panic!("a test")
         };
         tokio::select! {
-            _ = in_task.run("beside a panic", hang) => {}
+            _ = in_task.run("beside a panic", (), hang) => {}
             () = panics => {}
         }
     };
@@ -147,10 +147,10 @@ async fn a_panic_before_the_first_await_interrupts_the_run_too() {
     let in_task = invoices.clone();
     let work = |_| -> std::future::Ready<Result<(), Failure>> { panic!("a test") };
 
-    let panicked = tokio::spawn(async move { in_task.run(1, work).await }).await;
+    let panicked = tokio::spawn(async move { in_task.run(1, (), work).await }).await;
 
     assert!(panicked.unwrap_err().is_panic());
-    assert_eq!(kind(invoices.run(1, async |_| Ok(())).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(kind(invoices.run(1, (), async |_| Ok(())).await), ErrorKind::OutcomeUnknown);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +162,7 @@ async fn a_process_that_resumes_after_its_lock_was_taken_does_not_go_on_to_charg
         let [paused, other] = [process(), process()].map(|it| invoices(&it, &store));
         let other = other.rerun_after(Duration::ZERO);
         let provider = Provider::default();
-        let mut call = Box::pin(paused.run(1, async |_| {
+        let mut call = Box::pin(paused.run(1, (), async |_| {
             provider.gate.pass().await;
             provider.charge().await
         }));
@@ -174,7 +174,7 @@ async fn a_process_that_resumes_after_its_lock_was_taken_does_not_go_on_to_charg
         cluster.server(0).pause();
         sleep(2 * TTL).await;
         cluster.server(0).resume();
-        let taken_over = other.run(1, |_| provider.charge()).await;
+        let taken_over = other.run(1, (), |_| provider.charge()).await;
         provider.gate.open();
         let resumed = call.await.unwrap_err();
 
@@ -182,7 +182,7 @@ async fn a_process_that_resumes_after_its_lock_was_taken_does_not_go_on_to_charg
         assert_eq!(provider.charges(), 1);
         assert_eq!(resumed.kind(), ErrorKind::OutcomeUnknown);
         assert!(resumed.source().unwrap().to_string().contains("the lock was lost"));
-        assert_eq!(paused.run(1, |_| provider.charge()).await.unwrap(), 1);
+        assert_eq!(paused.run(1, (), |_| provider.charge()).await.unwrap(), 1);
     }
 }
 
@@ -193,7 +193,7 @@ async fn a_call_whose_timeout_ends_before_its_work_begins_leaves_no_record() {
     let invoices = invoices(&cluster.redlock(), &store).timeout(STEP / 2);
     let provider = Provider::default();
 
-    let error = invoices.run(1, |_| provider.charge()).await.unwrap_err();
+    let error = invoices.run(1, (), |_| provider.charge()).await.unwrap_err();
 
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert_eq!(provider.charges(), 0);
@@ -206,13 +206,13 @@ async fn work_that_returns_after_its_lock_was_lost_still_stores_its_value() {
     let store = Store::default();
     let invoices = invoices(&redlock, &store);
 
-    let first = invoices.run(1, async |cx| {
+    let first = invoices.run(1, (), async |cx| {
         // The first poll of `shutdown` ends all leases, as a long block of this thread would.
         assert!(Box::pin(redlock.shutdown(SECOND)).now_or_never().is_none());
         Ok(cx.lease().is_lost())
     });
     let first = first.await;
-    let next = super::invoices(&Redlock::in_memory(), &store).run(1, async |_| Ok(false)).await;
+    let next = super::invoices(&Redlock::in_memory(), &store).run(1, (), async |_| Ok(false)).await;
 
     assert!(first.unwrap());
     assert!(next.unwrap());

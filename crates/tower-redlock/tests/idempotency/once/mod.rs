@@ -105,5 +105,5 @@ async fn crashed(age: Duration) -> Store {
         provider.gate.open();
         copy
     };
-    tokio::join!(invoices.run(1, |_| provider.charge_slowly()), copy).1
+    tokio::join!(invoices.run(1, (), |_| provider.charge_slowly()), copy).1
 }

@@ -12,9 +12,9 @@ async fn a_call_within_itself_fails_at_once_instead_of_waiting_for_its_own_lock(
     let (invoices, _) = in_memory();
     let began = Instant::now();
 
-    let outer = invoices.run(1, async |_| {
-        let middle = invoices.run(2, async |_| {
-            let inner = invoices.run(1, async |_| Ok(())).await.unwrap_err();
+    let outer = invoices.run(1, (), async |_| {
+        let middle = invoices.run(2, (), async |_| {
+            let inner = invoices.run(1, (), async |_| Ok(())).await.unwrap_err();
             assert_eq!(inner.kind(), ErrorKind::InProgress);
             Ok(inner.source().unwrap().to_string())
         });
@@ -30,8 +30,8 @@ async fn a_call_within_itself_fails_at_once_instead_of_waiting_for_its_own_lock(
 async fn an_inner_not_done_does_not_clear_the_record_of_the_outer_call() {
     let (invoices, store) = in_memory();
 
-    let outer = invoices.run::<(), _>("outer", async |_| {
-        Ok(invoices.run("inner", async |_| Err(not_done("down"))).await?)
+    let outer = invoices.run::<(), _>("outer", (), async |_| {
+        Ok(invoices.run("inner", (), async |_| Err(not_done("down"))).await?)
     });
 
     assert_eq!(kind(outer.await), ErrorKind::OutcomeUnknown);
@@ -42,13 +42,14 @@ async fn an_inner_not_done_does_not_clear_the_record_of_the_outer_call() {
 async fn two_inner_calls_with_one_key_share_a_run() {
     let (invoices, _) = in_memory();
     let inner = |value: u8| {
-        invoices.run("inner", async move |_| {
+        invoices.run("inner", (), async move |_| {
             tokio::time::sleep(SECOND).await;
             Ok(value)
         })
     };
 
-    let outer = invoices.run("outer", async |_| Ok(tokio::try_join!(biased; inner(1), inner(2))?));
+    let outer =
+        invoices.run("outer", (), async |_| Ok(tokio::try_join!(biased; inner(1), inner(2))?));
 
     assert_eq!(outer.await.unwrap(), (1, 1));
 }

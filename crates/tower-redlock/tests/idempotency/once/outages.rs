@@ -27,13 +27,13 @@ async fn a_value_is_returned_after_five_seconds_and_saved_when_the_store_is_back
         store.save_fails.store(true, Ordering::SeqCst);
         let began = Instant::now();
 
-        let first = invoices.run(1, |_| provider.charge()).await;
+        let first = invoices.run(1, (), |_| provider.charge()).await;
         let waited = began.elapsed();
         let repair = async {
             sleep(60 * SECOND).await;
             store.save_fails.store(false, Ordering::SeqCst);
         };
-        let (duplicate, ()) = tokio::join!(invoices.run(1, |_| provider.charge()), repair);
+        let (duplicate, ()) = tokio::join!(invoices.run(1, (), |_| provider.charge()), repair);
 
         assert_eq!(waited.as_secs(), 5);
         assert_eq!([first.unwrap(), duplicate.unwrap()], [1, 1]);
@@ -47,9 +47,9 @@ async fn a_value_that_is_never_saved_leaves_the_outcome_unknown() {
     let provider = Provider::default();
     store.save_fails.store(true, Ordering::SeqCst);
 
-    invoices.run(1, |_| provider.charge()).await.unwrap();
+    invoices.run(1, (), |_| provider.charge()).await.unwrap();
 
-    assert_eq!(kind(invoices.run(1, |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(kind(invoices.run(1, (), |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
     assert_eq!(provider.charges(), 1);
 }
 
@@ -62,9 +62,9 @@ async fn a_store_that_fails_before_the_work_leaves_the_key_free() {
     for (key, failure) in (1..).zip([&store.find_fails, &store.begin_fails, &store.begin_is_silent])
     {
         failure.store(true, Ordering::SeqCst);
-        let refused = invoices.run(key, |_| provider.charge()).await.unwrap_err();
+        let refused = invoices.run(key, (), |_| provider.charge()).await.unwrap_err();
         failure.store(false, Ordering::SeqCst);
-        let retry = invoices.run(key, |_| provider.charge()).await;
+        let retry = invoices.run(key, (), |_| provider.charge()).await;
 
         assert_eq!(refused.kind(), ErrorKind::Unavailable);
         assert!(refused.retry_after().is_some());
@@ -77,12 +77,12 @@ async fn without_lock_servers_new_calls_fail_after_their_wait_and_replays_succee
     let cluster = Cluster::new(1);
     let invoices = invoices(&cluster.redlock(), &Store::default()).wait(3 * SECOND);
     let provider = Provider::default();
-    invoices.run(1, |_| provider.charge()).await.unwrap();
+    invoices.run(1, (), |_| provider.charge()).await.unwrap();
     cluster.server(0).pause();
     let began = Instant::now();
 
-    let new = invoices.run(2, |_| provider.charge()).await;
-    let replay = invoices.run(1, |_| provider.charge()).await;
+    let new = invoices.run(2, (), |_| provider.charge()).await;
+    let replay = invoices.run(1, (), |_| provider.charge()).await;
 
     assert_eq!(kind(new), ErrorKind::Unavailable);
     assert!((3..6).contains(&began.elapsed().as_secs()));
@@ -96,13 +96,13 @@ async fn a_full_redis_refuses_new_calls_and_saves_the_value_of_a_running_one() {
     let invoices = invoices(&Redlock::in_memory(), &Arc::new(records));
     let provider = Provider::default();
 
-    let running = invoices.run(1, async |_| {
+    let running = invoices.run(1, (), async |_| {
         server.run(&["CONFIG", "SET", "maxmemory", "1"]).await;
         provider.charge().await
     });
     running.await.unwrap();
-    let new = invoices.run(2, |_| provider.charge()).await.unwrap_err();
-    let replay = invoices.run(1, |_| provider.charge()).await;
+    let new = invoices.run(2, (), |_| provider.charge()).await.unwrap_err();
+    let replay = invoices.run(1, (), |_| provider.charge()).await;
 
     assert_eq!(new.kind(), ErrorKind::Unavailable);
     assert!(new.source().unwrap().to_string().contains("Redis is full"), "{new:?}");

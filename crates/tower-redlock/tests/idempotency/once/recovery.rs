@@ -69,13 +69,13 @@ async fn a_call_that_is_locked_by_its_id_keeps_its_record_until_it_is_aborted() 
     let invoices = invoices(&redlock, &store);
     let recovery = IdempotencyLayer::new(redlock, Arc::clone(&store)).recovery();
     let provider = Provider::default();
-    let id = invoices.run(1, |_| provider.charge_and_fail()).await.unwrap_err().record_id();
+    let id = invoices.run(1, (), |_| provider.charge_and_fail()).await.unwrap_err().record_id();
     let before = attempt(&store).await;
 
     drop(recovery.lock(&id).await.unwrap().unwrap());
     assert_eq!(attempt(&store).await, before);
-    assert_eq!(kind(invoices.run(1, |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(kind(invoices.run(1, (), |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
 
     recovery.lock(&id).await.unwrap().unwrap().abort().await.unwrap();
-    assert!(!invoices.run(1, async |cx| Ok(cx.is_rerun())).await.unwrap());
+    assert!(!invoices.run(1, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
 }

@@ -29,13 +29,13 @@ async fn a_shutdown_waits_for_a_running_call_and_refuses_a_new_one() {
     let redlock = Redlock::in_memory();
     let invoices = invoices(&redlock, &Store::default());
     let provider = Provider::default();
-    let running = invoices.run(1, async |_| {
+    let running = invoices.run(1, (), async |_| {
         sleep(60 * SECOND).await;
         provider.charge().await
     });
     let new = async {
         sleep(2 * SECOND).await;
-        invoices.run(2, |_| provider.charge()).await
+        invoices.run(2, (), |_| provider.charge()).await
     };
 
     let (running, new, finished) = tokio::join!(running, new, stop_soon(&redlock));
@@ -43,7 +43,7 @@ async fn a_shutdown_waits_for_a_running_call_and_refuses_a_new_one() {
     assert_eq!(running.unwrap(), 1);
     assert_eq!(kind(new), ErrorKind::Stopping);
     assert_eq!(finished, 60);
-    assert_eq!(kind(invoices.run(3, |_| provider.charge()).await), ErrorKind::Stopping);
+    assert_eq!(kind(invoices.run(3, (), |_| provider.charge()).await), ErrorKind::Stopping);
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,13 +56,13 @@ async fn a_shutdown_ends_the_wait_for_the_call_of_another_process() {
     let stopped = async {
         provider.gate.entered().await;
         let invoices = invoices(&stopping, &store);
-        let ended = tokio::join!(invoices.run(1, |_| provider.charge()), stop_soon(&stopping));
+        let ended = tokio::join!(invoices.run(1, (), |_| provider.charge()), stop_soon(&stopping));
         provider.gate.open();
         ended
     };
 
     let (running, (waiting, finished)) =
-        tokio::join!(other.run(1, |_| provider.charge_slowly()), Box::pin(stopped));
+        tokio::join!(other.run(1, (), |_| provider.charge_slowly()), Box::pin(stopped));
 
     assert_eq!(kind(waiting), ErrorKind::Stopping);
     assert_eq!(finished, 1);
@@ -78,7 +78,7 @@ async fn a_job_finishes_the_calls_for_all_its_items_during_a_shutdown() {
         let items = async || {
             for item in 0..20 {
                 sleep(SECOND).await;
-                once.run(item, |_| provider.charge()).await.unwrap();
+                once.run(item, (), |_| provider.charge()).await.unwrap();
             }
         };
         let job = async {
@@ -86,7 +86,7 @@ async fn a_job_finishes_the_calls_for_all_its_items_during_a_shutdown() {
                 let job = redlock.lock("job").min_hold(SECOND);
                 Box::pin(job.run(|_| items())).await.unwrap();
             } else {
-                let job = once.run("job", async |_| {
+                let job = once.run("job", (), async |_| {
                     items().await;
                     Ok(())
                 });
@@ -111,7 +111,7 @@ async fn workers_whose_calls_take_locks_with_min_hold_do_not_delay_a_shutdown_fo
             let key = format!("{number}-{message}");
             let limited = redlock.lock(key.as_str()).min_hold(SECOND);
             let work = async |_| Ok(Box::pin(limited.run(|_| sleep(SECOND))).await?);
-            if let Err(error) = invoices.run(&key, work).await {
+            if let Err(error) = invoices.run(&key, (), work).await {
                 return error.kind();
             }
         }
@@ -130,7 +130,7 @@ async fn a_shutdown_waits_for_a_value_that_is_still_being_saved() {
     let redlock = Redlock::in_memory();
     let store = Arc::new(TestStore::default());
     store.save_fails.store(true, Ordering::SeqCst);
-    invoices(&redlock, &store).run(1, async |_| Ok(())).await.unwrap();
+    invoices(&redlock, &store).run(1, (), async |_| Ok(())).await.unwrap();
     let repair = async {
         sleep(20 * SECOND).await;
         store.save_fails.store(false, Ordering::SeqCst);
@@ -152,11 +152,11 @@ async fn closing_without_finish_jobs_interrupts_a_run_and_keeps_its_key() {
         Box::pin(redlock.shutdown(SECOND)).await
     };
 
-    let (running, closed) = tokio::join!(invoices.run(1, |_| provider.charge_slowly()), close);
+    let (running, closed) = tokio::join!(invoices.run(1, (), |_| provider.charge_slowly()), close);
 
     assert_eq!(kind(running), ErrorKind::OutcomeUnknown);
     assert_eq!(closed.left_to_expire, 1);
-    assert_eq!(kind(invoices.run(2, |_| provider.charge()).await), ErrorKind::Stopping);
+    assert_eq!(kind(invoices.run(2, (), |_| provider.charge()).await), ErrorKind::Stopping);
 }
 
 #[cfg(feature = "serve")]
@@ -181,7 +181,7 @@ async fn serve_admits_the_call_of_a_handler_after_the_signal_and_waits_for_a_wor
         let before_call = before_call.clone();
         async move || {
             before_call.pass().await;
-            once.run("of handler", async |_| Ok("paid".to_owned())).await.unwrap()
+            once.run("of handler", (), async |_| Ok("paid".to_owned())).await.unwrap()
         }
     };
     let layer = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
@@ -201,14 +201,14 @@ async fn serve_admits_the_call_of_a_handler_after_the_signal_and_waits_for_a_wor
         let is_closed = async || TcpStream::connect(address).await.err().ok_or("open");
         eventually(HANG, "the listener is closed", is_closed).await;
         before_call.open();
-        let is_refused = async || match once.run("probe", async |_| Ok(())).await {
+        let is_refused = async || match once.run("probe", (), async |_| Ok(())).await {
             Err(error) if error.kind() == ErrorKind::Stopping => Ok(()),
             _ => Err("admitted"),
         };
         Box::pin(eventually(HANG, "new calls are refused", is_refused)).await;
         provider.gate.open();
     };
-    let worker = once.run("of worker", |_| provider.charge_slowly());
+    let worker = once.run("of worker", (), |_| provider.charge_slowly());
     let (response, of_worker, ()) = tokio::join!(request, worker, shut_down);
 
     assert_eq!(response.body(), "paid");

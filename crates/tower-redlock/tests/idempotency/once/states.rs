@@ -32,14 +32,14 @@ async fn check_states(store: impl RecordStore) {
 }
 
 async fn check_finished(once: &Once<impl RecordStore>, safety: Safety) {
-    let first = once.run("finished", async |cx| {
+    let first = once.run("finished", (), async |cx| {
         assert!(!cx.is_rerun());
         assert_eq!(cx.lease().fencing_token().is_some(), safety == Safety::Guarded);
         Ok(cx.reference().to_owned())
     });
     let first = first.await.unwrap();
 
-    let again: String = once.run("finished", async |_| panic!("a second run")).await.unwrap();
+    let again: String = once.run("finished", (), async |_| panic!("a second run")).await.unwrap();
 
     assert_eq!(again, first);
     assert_eq!(first.len(), 32);
@@ -50,16 +50,16 @@ async fn check_in_progress(once: &Once<impl RecordStore>) {
     let impatient = once.clone().wait(Duration::ZERO);
     let duplicates = async {
         provider.gate.entered().await;
-        let waiting = once.run("running", |_| provider.charge());
+        let waiting = once.run("running", (), |_| provider.charge());
         let refused = async {
-            let refused = impatient.run("running", |_| provider.charge()).await;
+            let refused = impatient.run("running", (), |_| provider.charge()).await;
             provider.gate.open();
             refused
         };
         tokio::join!(waiting, refused)
     };
 
-    let running = once.run("running", |_| provider.charge_slowly());
+    let running = once.run("running", (), |_| provider.charge_slowly());
     let (first, (waiting, refused)) = tokio::join!(Box::pin(running), Box::pin(duplicates));
 
     assert_eq!([first.unwrap(), waiting.unwrap()], [1, 1]);
@@ -69,10 +69,11 @@ async fn check_in_progress(once: &Once<impl RecordStore>) {
 }
 
 async fn check_not_done(once: &Once<impl RecordStore>) {
-    let failed = once.run::<bool, _>("not done", async |_| Err(not_done("the database is down")));
+    let failed =
+        once.run::<bool, _>("not done", (), async |_| Err(not_done("the database is down")));
     let failed = failed.await.unwrap_err();
 
-    let is_rerun = once.run("not done", async |cx| Ok(cx.is_rerun())).await.unwrap();
+    let is_rerun = once.run("not done", (), async |cx| Ok(cx.is_rerun())).await.unwrap();
 
     assert_eq!(failed.kind(), ErrorKind::NotDone);
     assert_eq!(failed.source().unwrap().to_string(), "the database is down");
@@ -82,15 +83,15 @@ async fn check_not_done(once: &Once<impl RecordStore>) {
 
 async fn check_interrupted(once: &Once<impl RecordStore>, store: &impl RecordStore, label: &str) {
     let provider = Provider::default();
-    let failed = once.run("interrupted", |_| provider.charge_and_fail()).await.unwrap_err();
+    let failed = once.run("interrupted", (), |_| provider.charge_and_fail()).await.unwrap_err();
     let (id, stored) = attempt(store).await;
 
-    let refused = once.run("interrupted", |_| provider.charge()).await.unwrap_err();
+    let refused = once.run("interrupted", (), |_| provider.charge()).await.unwrap_err();
     let later = once.clone().rerun_after(DAY);
-    let early = later.run("interrupted", |_| provider.charge()).await.unwrap_err();
+    let early = later.run("interrupted", (), |_| provider.charge()).await.unwrap_err();
     let at_once = once.clone().rerun_after(Duration::ZERO);
     let rerun =
-        at_once.run("interrupted", async |cx| Ok((cx.is_rerun(), cx.reference().to_owned())));
+        at_once.run("interrupted", (), async |cx| Ok((cx.is_rerun(), cx.reference().to_owned())));
     let rerun = rerun.await.unwrap();
 
     assert_eq!([failed.kind(), refused.kind(), early.kind()], [ErrorKind::OutcomeUnknown; 3]);
@@ -147,7 +148,8 @@ async fn concurrent_calls_of_several_processes_run_the_work_once() {
     let provider = Provider::default();
     let processes = [(); 3].map(|()| invoices(&cluster.redlock(), &store));
 
-    let calls = processes.iter().cycle().take(60).map(|once| once.run(1, |_| provider.charge()));
+    let calls =
+        processes.iter().cycle().take(60).map(|once| once.run(1, (), |_| provider.charge()));
     let values = futures_util::future::join_all(calls).await;
 
     assert!(values.into_iter().all(|value| value.unwrap() == 1));
@@ -162,7 +164,7 @@ async fn each_name_and_key_has_its_own_record() {
 
     for (name, key) in calls {
         let once = Once::new(name, Redlock::in_memory(), Arc::clone(&store), DAY);
-        once.run(key, |_| provider.charge()).await.unwrap();
+        once.run(key, (), |_| provider.charge()).await.unwrap();
     }
 
     assert_eq!(provider.charges(), calls.len());
@@ -174,8 +176,8 @@ async fn an_empty_name_or_key_is_invalid() {
     let unnamed = Once::new("", Redlock::in_memory(), store, DAY);
     let provider = Provider::default();
 
-    let without_key = invoices.run("", |_| provider.charge()).await.unwrap_err();
-    let without_name = unnamed.run(1, |_| provider.charge()).await.unwrap_err();
+    let without_key = invoices.run("", (), |_| provider.charge()).await.unwrap_err();
+    let without_name = unnamed.run(1, (), |_| provider.charge()).await.unwrap_err();
 
     assert_eq!([without_key.kind(), without_name.kind()], [ErrorKind::Invalid; 2]);
     assert_eq!(without_key.retry_after(), None);
@@ -189,9 +191,9 @@ async fn work_runs_again_after_its_record_has_expired() {
     let invoices = Once::new("invoices", Redlock::in_memory(), Expiring(Store::default()), DAY);
     let provider = Provider::default();
 
-    invoices.run(1, |_| provider.charge()).await.unwrap();
+    invoices.run(1, (), |_| provider.charge()).await.unwrap();
 
-    assert_eq!(invoices.run(1, |_| provider.charge()).await.unwrap(), 2);
+    assert_eq!(invoices.run(1, (), |_| provider.charge()).await.unwrap(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -205,10 +207,10 @@ async fn the_longest_durations_mean_forever() {
         provider.charge_and_fail().await
     };
 
-    assert_eq!(once.run(1, |_| provider.charge()).await.unwrap(), 1);
-    assert_eq!(once.run(1, |_| provider.charge()).await.unwrap(), 1);
-    assert_eq!(kind(once.run(2, slow).await), ErrorKind::OutcomeUnknown);
-    assert_eq!(kind(once.run(2, |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(once.run(1, (), |_| provider.charge()).await.unwrap(), 1);
+    assert_eq!(once.run(1, (), |_| provider.charge()).await.unwrap(), 1);
+    assert_eq!(kind(once.run(2, (), slow).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(kind(once.run(2, (), |_| provider.charge()).await), ErrorKind::OutcomeUnknown);
     assert_eq!(provider.charges(), 2);
 }
 
@@ -231,11 +233,11 @@ async fn the_work_can_borrow_in_a_spawned_task_and_in_a_handler() {
     let in_task = invoices.clone();
     let task = tokio::spawn(async move {
         let customer = String::from("ann");
-        in_task.run(&customer, async |cx| Ok(customer.len() + cx.reference().len())).await
+        in_task.run(&customer, (), async |cx| Ok(customer.len() + cx.reference().len())).await
     });
     let handler = async move |Path(customer): Path<String>| {
         let name = customer.as_str();
-        invoices.run(name, |_| async move { Ok(name.to_uppercase()) }).await.unwrap()
+        invoices.run(name, (), |_| async move { Ok(name.to_uppercase()) }).await.unwrap()
     };
     let app = Router::new().route("/{customer}", post(handler));
 

@@ -14,7 +14,7 @@ async fn many_interrupted_runs_log_one_warning_without_keys_or_errors() {
 
     for number in (0..50).chain(0..50) {
         let key = format!("customer-{number}");
-        invoices.run(key, |_| provider.charge_and_fail()).await.unwrap_err();
+        invoices.run(key, (), |_| provider.charge_and_fail()).await.unwrap_err();
     }
 
     let interrupted = log.lines("a run was interrupted and may have done work");
@@ -41,12 +41,12 @@ async fn each_call_is_counted_once_with_its_name_and_outcome() {
     let provider = Provider::default();
 
     for key in ["1", "1", "1", ""] {
-        drop(invoices.run(key, |_| provider.charge()).await);
+        drop(invoices.run(key, (), |_| provider.charge()).await);
     }
     for _ in 0..2 {
-        invoices.run(2, |_| provider.charge_and_fail()).await.unwrap_err();
+        invoices.run(2, (), |_| provider.charge_and_fail()).await.unwrap_err();
     }
-    invoices.run::<(), _>(3, async |_| Err(not_done("down"))).await.unwrap_err();
+    invoices.run::<(), _>(3, (), async |_| Err(not_done("down"))).await.unwrap_err();
 
     let mut counts = BTreeMap::new();
     for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {

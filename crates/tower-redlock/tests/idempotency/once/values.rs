@@ -17,7 +17,7 @@ use super::{Provider, in_memory, invoices, kind};
 use crate::Store;
 
 async fn replay<T: Serialize + DeserializeOwned>(once: &Once<Store>, key: u8) -> Result<T, Error> {
-    once.run(key, async |_| panic!("a second run")).await
+    once.run(key, (), async |_| panic!("a second run")).await
 }
 
 /// Returns what a second call gets after the first has returned `value`.
@@ -26,7 +26,7 @@ where
     T: Serialize + DeserializeOwned + Clone + Debug + PartialEq,
 {
     let (invoices, _) = in_memory();
-    assert_eq!(invoices.run(1, async |_| Ok(value.clone())).await.unwrap(), value);
+    assert_eq!(invoices.run(1, (), async |_| Ok(value.clone())).await.unwrap(), value);
     replay(&invoices, 1).await
 }
 
@@ -36,7 +36,7 @@ async fn interrupted() -> (Once<Store>, LockedAttempt<Store>) {
     let store = Store::default();
     let invoices = invoices(&redlock, &store);
     let provider = Provider::default();
-    let id = invoices.run(1, |_| provider.charge_and_fail()).await.unwrap_err().record_id();
+    let id = invoices.run(1, (), |_| provider.charge_and_fail()).await.unwrap_err().record_id();
     let recovery = IdempotencyLayer::new(redlock, Arc::clone(&store)).recovery();
     (invoices, recovery.lock(&id).await.unwrap().unwrap())
 }
@@ -71,7 +71,7 @@ async fn numbers_and_text_are_replayed_exactly() {
 #[tokio::test(start_paused = true)]
 async fn a_value_of_another_type_is_an_error_that_does_not_quote_it() {
     let (invoices, _) = in_memory();
-    invoices.run(1, async |_| Ok("4111 1111".to_owned())).await.unwrap();
+    invoices.run(1, (), async |_| Ok("4111 1111".to_owned())).await.unwrap();
 
     let error = replay::<u64>(&invoices, 1).await.unwrap_err();
 

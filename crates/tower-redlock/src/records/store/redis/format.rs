@@ -10,13 +10,16 @@ use std::str::FromStr;
 use http::StatusCode;
 use redlock_core::FencingToken;
 
+use crate::records::attempt::Attempt;
+use crate::records::clock::unix_now;
 use crate::records::fingerprint::Fingerprint;
 use crate::records::id::RecordId;
 use crate::records::label::Label;
+use crate::records::run_info::RunInfo;
+use crate::records::store::Entry;
 use crate::records::store::header_lines;
 use crate::records::store::readable::DamagedRecord;
-use crate::records::store::record::{Record, unix_now};
-use crate::records::store::{Attempt, Entry};
+use crate::records::store::record::Record;
 
 const VERSION: &str = "1";
 
@@ -112,7 +115,7 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> [Arg
             number(attempt.started_at),
             empty(),
             attempt.label.encode().into(),
-            empty(),
+            attempt.run_info.encode().into(),
             // An in-progress record has no body, and stores `latest_at` in the `body` field. It
             // can't move to a field of its own: existing records have it in `body`, and during a
             // rolling deployment older processes read and overwrite it there.
@@ -185,7 +188,8 @@ fn entry(mut fields: Fields) -> Result<Entry, &'static str> {
             let attempt = Attempt::new(fingerprint, number("started_at")?, expires_at);
             let attempt = attempt.with_latest_at(body.as_deref().and_then(parse));
             let label = Label::decode(fields.get("headers").unwrap_or_default());
-            return Ok(Entry::Unfinished(attempt.with_label(label)));
+            let run_info = RunInfo::decode(fields.get("trailers").unwrap_or_default());
+            return Ok(Entry::Unfinished(attempt.with_label(label).with_run_info(run_info)));
         }
         b"response" => Some(body.ok_or("body")?.into()),
         b"no-body" => None,

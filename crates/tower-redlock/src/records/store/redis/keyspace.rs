@@ -18,8 +18,8 @@ use super::format::{Argument, Keys};
 use super::info::Info;
 use super::persistence::Persistence;
 use super::reply;
+use crate::records::clock::unix_now;
 use crate::records::id::RecordId;
-use crate::records::store::record::unix_now;
 use crate::store_call::STORE_WAIT;
 
 const SCRIPT: &str = include_str!("records.lua");

@@ -37,8 +37,9 @@ use super::cleanup::EveryMinute;
 use super::overdue::Overdue;
 use super::readable::Listing;
 use super::record::Record;
-use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+use super::{Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::records::attempt::Attempt;
 use crate::records::id::RecordId;
 
 /// The maximum number of entries that one script call reads or deletes, because a script blocks
@@ -136,7 +137,7 @@ const MAX_LOOKUPS: usize = 512;
 /// | `fingerprint` | the 32 bytes of the `Fingerprint` |
 /// | `started_at` | the time at which the first run began; empty in a completed record |
 /// | `status` | the HTTP status; empty in an in-progress record |
-/// | `headers`, `trailers` | one line `name: value\r\n` for each value; an in-progress record has only its `Label`, if any, as the header `redlock-label` |
+/// | `headers`, `trailers` | one line `name: value\r\n` for each value; an in-progress record has its `Label` in `headers`, and its [`RunInfo`](crate::records::RunInfo#stored-format) in `trailers` |
 /// | `body` | in the `response` state, the bytes of the body; in the `attempt` state, the time `Attempt::latest_at`, or empty if that is unknown; otherwise empty |
 ///
 /// The store ignores other fields. `version` and `expires_at` will keep their meaning in all later
@@ -166,8 +167,9 @@ const MAX_LOOKUPS: usize = 512;
 /// | has returned a value that can't be stored | `no-body` | `redlock once: the run has ended.` | empty |
 ///
 /// A completed record of a `Once` has the `status` 200, and the header
-/// `content-type: application/vnd.redlock.once+json`. An in-progress record of a `Once` never
-/// expires.
+/// `content-type: application/vnd.redlock.once+json`. If its call had an input, the trailer `input`
+/// has the [hash of that input](crate::once::Input#stored-format). An in-progress record of a `Once`
+/// never expires.
 #[doc = redlock_core::manual_links!(
     "docs/operate/records-in-redis.md",
     "docs/operate/records-in-redis.md#when-the-store-leaves-the-old-primary",

@@ -37,8 +37,9 @@ use self::url::{check_scheme, is_sqlite_in_memory, without_password};
 use super::admission::Admission;
 use super::readable::Listing;
 use super::record::Record;
-use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+use super::{Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::records::attempt::Attempt;
 use crate::records::id::RecordId;
 
 /// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget a

@@ -6,13 +6,16 @@ use sqlx::{ColumnIndex, Decode, Row, Type};
 
 use super::statement::Statement;
 use crate::BoxError;
+use crate::records::attempt::Attempt;
+use crate::records::clock::unix_now;
 use crate::records::fingerprint::Fingerprint;
 use crate::records::id::RecordId;
 use crate::records::label::Label;
+use crate::records::run_info::RunInfo;
 use crate::records::store::header_lines;
 use crate::records::store::readable::DamagedRecord;
-use crate::records::store::record::{Record, unix_now};
-use crate::records::store::{Attempt, Entry, Existing};
+use crate::records::store::record::Record;
+use crate::records::store::{Entry, Existing};
 
 /// Builds a query that selects the columns of an entry, and whether the server is read-only.
 ///
@@ -199,7 +202,7 @@ pub(crate) fn write(
             .number(0)
             .bytes(attempt.label.encode())
             .bytes(Vec::new())
-            .bytes(Vec::new())
+            .bytes(attempt.run_info.encode())
             // An in-progress record stores `latest_at` in the `kept` column. It can't move to a
             // column of its own: existing rows have it in `kept`, and during a rolling deployment
             // older processes read and overwrite it there.
@@ -297,7 +300,9 @@ where
         // times: in an in-progress record, they mean that `latest_at` is not stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
         let label = Label::decode(&row.try_get::<Vec<u8>, _>("headers").unwrap_or_default());
-        return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at).with_label(label)));
+        let run_info = RunInfo::decode(&row.try_get::<Vec<u8>, _>("trailers").unwrap_or_default());
+        let attempt = attempt.with_latest_at(latest_at).with_label(label).with_run_info(run_info);
+        return Ok(Entry::Unfinished(attempt));
     }
     let status = u16::try_from(row.try_get::<i64, _>("status")?)?;
     let body = row.try_get::<Vec<u8>, _>("body")?;
