@@ -15,9 +15,9 @@ use std::time::Duration;
 use axum::{Extension, Router, routing::post};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::redlock_core::Redlock;
-use tower_redlock::{RedlockLayer, key};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
+use tower_redlock::{Redlock, RedlockLayer, key};
 
 async fn withdraw() -> &'static str {
     sleep(Duration::from_secs(3)).await;

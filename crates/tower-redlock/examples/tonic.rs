@@ -34,9 +34,12 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord, RecordStore};
-use tower_redlock::redlock_core::{Guard, Key, LockError, Redlock};
-use tower_redlock::{IdempotencyLayer, LockScope, RedlockLayer, Rejection, key, stop_signal};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::{MemoryRecords, RecordStore};
+use tower_redlock::redlock_core::{Guard, LockError};
+use tower_redlock::{
+    IdempotencyLayer, Key, LockScope, Redlock, RedlockLayer, Rejection, key, stop_signal,
+};
 
 use self::proto::{Order, OrderId, OrderStream, Orders, OrdersServer, Receipt};
 
@@ -65,7 +68,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
 pub(crate) fn layers<T: RecordStore>(
     redlock: &Redlock,
     records: T,
-) -> Result<(IdempotencyLayer<T>, RedlockLayer), LockError> {
+) -> Result<(IdempotencyLayer, RedlockLayer), LockError> {
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|user: &User| user.0.clone()))
         .optional()
@@ -81,7 +84,7 @@ pub(crate) fn layers<T: RecordStore>(
 pub(crate) async fn run(
     incoming: TcpIncoming,
     shop: impl Orders,
-    (once, lock): (IdempotencyLayer<impl RecordStore>, RedlockLayer),
+    (once, lock): (IdempotencyLayer, RedlockLayer),
     streams: Streams,
     redlock: Redlock,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {

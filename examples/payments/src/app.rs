@@ -15,7 +15,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::csrf::CsrfLayer;
 use tower_http::trace::TraceLayer;
 use tower_redlock::RedlockLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::read_body::ReadBodyLayer;
 
 use crate::demo::Demo;
@@ -47,14 +47,14 @@ pub(crate) struct App {
 
 impl App {
     /// Returns the layer that handles each request with an idempotency key once.
-    pub(crate) fn handle_once(&self) -> IdempotencyLayer<SqlRecords> {
+    pub(crate) fn handle_once(&self) -> IdempotencyLayer {
         // ANCHOR: handle_once
         IdempotencyLayer::new(self.redlock.clone(), self.store.records.clone())
             // Two tenants may choose the same key.
             .caller(|parts: &Parts| tenant(parts).map(|tenant| tenant.to_string()))
             // The retry of an interrupted request runs the handler again. The handler
             // has to look for an earlier charge by its `PendingRecord`, or it charges twice.
-            .on_unfinished(Unfinished::PassToHandler)
+            .rerun_after(Duration::ZERO)
             // Responses never expire, so a key never charges a second time.
             .keep_for(Duration::MAX)
             // Only final results are stored. After other errors, the client may retry.
@@ -73,7 +73,7 @@ impl App {
 
         // A withdrawal and its response are saved in one transaction. If there is no response,
         // nothing was withdrawn, so an interrupted request may run again.
-        let withdraw_once = self.handle_once().on_unfinished(Unfinished::Rerun);
+        let withdraw_once = self.handle_once().safe_to_repeat();
 
         // Withdrawals lock their account. The handler does that with its argument
         // `Locked<Path<Name>>`, so this layer only provides the locks. A withdrawal finishes even

@@ -9,7 +9,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tower_redlock::idempotency::{RecordId, Recovery, SqlRecords};
+use tower_redlock::idempotency::Recovery;
+use tower_redlock::records::RecordId;
 
 use crate::app::App;
 use crate::payments::charge;
@@ -50,7 +51,7 @@ pub(crate) async fn recover(app: &App, interval: Duration) {
 
 async fn recover_payment(
     app: &App,
-    recovery: &Recovery<SqlRecords>,
+    recovery: &Recovery,
     id: RecordId,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     // ANCHOR: recover

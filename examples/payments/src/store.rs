@@ -18,7 +18,8 @@ use sqlx::{
     Any, AnyConnection, AnyPool, Executor, FromRow, Row, Transaction, query, query_as, query_scalar,
 };
 use tokio::time::timeout;
-use tower_redlock::idempotency::{PendingRecord, RecordId, SaveError, SqlRecords};
+use tower_redlock::idempotency::{PendingRecord, SaveError};
+use tower_redlock::records::{RecordId, SqlRecords};
 use uuid::Uuid;
 
 use crate::database;

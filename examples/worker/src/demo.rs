@@ -13,7 +13,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
-use tower_redlock::redlock_core::Config;
+use tower_redlock::Config;
 
 use crate::provider::{self, Charge, Invoice};
 use crate::queue::Queue;

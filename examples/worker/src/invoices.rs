@@ -6,14 +6,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tower_redlock::once::{Context, ErrorKind, Failure, Once, not_done};
-use tower_redlock::records::RedisRecords;
 
 use crate::BoxError;
 use crate::provider::{Charge, Invoice, Provider, State};
 use crate::queue::{Message, Queue};
 
 pub async fn consume(
-    once: &Once<RedisRecords>,
+    once: &Once,
     queue: &Queue,
     provider: &Provider,
     stopping: &CancellationToken,
@@ -37,7 +36,7 @@ pub async fn consume(
 
 /// A message that is neither acknowledged nor dead-lettered is delivered again.
 async fn handle(
-    once: &Once<RedisRecords>,
+    once: &Once,
     queue: &Queue,
     provider: &Provider,
     message: &Message,

@@ -12,9 +12,8 @@ use std::env;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use tower_redlock::Once;
 use tower_redlock::records::{Persistence, RedisRecords};
-use tower_redlock::redlock_core::{Config, Redlock};
+use tower_redlock::{Config, Once, Redlock};
 
 use crate::provider::Provider;
 use crate::queue::Queue;

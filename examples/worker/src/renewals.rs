@@ -7,14 +7,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tower_redlock::once::{Failure, Once};
-use tower_redlock::records::RedisRecords;
 
 use crate::provider::Provider;
 use crate::queue::Queue;
 
 /// Runs the job of the current day at once, unless it is done, and then each job at midnight UTC.
 pub async fn run_nightly(
-    once: &Once<RedisRecords>,
+    once: &Once,
     queue: &Queue,
     provider: &Provider,
     stopping: &CancellationToken,

@@ -1,6 +1,7 @@
 use http::request::Parts;
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::key;
 
 struct Visitor {

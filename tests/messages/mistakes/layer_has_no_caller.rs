@@ -1,6 +1,7 @@
 use axum::Router;
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 fn main() {
     let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());

@@ -8,9 +8,9 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
 use tokio::net::TcpListener;
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
-use tower_redlock::redlock_core::{Key, Redlock};
-use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
+use tower_redlock::{Key, LockResource, LockScope, Locked, Redlock, RedlockLayer, Rejection, key};
 
 #[derive(serde::Deserialize)]
 struct AccountId(u64);

@@ -7,9 +7,9 @@ use std::hint::black_box;
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::Full;
 use sqlx::PgConnection;
-use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, PendingRecord, Persistence, Record, RecordStore, RedisRecords,
-    SqlRecords,
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::{
+    Attempt, Existing, Fingerprint, Persistence, Record, RecordStore, RedisRecords, SqlRecords,
 };
 
 type BoxError = Box<dyn Error + Send + Sync>;

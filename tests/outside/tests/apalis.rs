@@ -12,7 +12,7 @@ use tower_redlock::records::MemoryRecords;
 
 async fn pay(
     invoice: &'static str,
-    invoices: Data<Once<MemoryRecords>>,
+    invoices: Data<Once>,
     provider: Data<Provider>,
 ) -> Result<(), BoxDynError> {
     let charged = invoices.run(invoice, (), async |cx| {

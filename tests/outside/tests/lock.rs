@@ -7,7 +7,7 @@ use redlock_core::locks::Released;
 use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_outside::{Redis, block_on};
 use tower_redlock::Once;
-use tower_redlock::idempotency::{Persistence, RedisRecords};
+use tower_redlock::records::{Persistence, RedisRecords};
 
 fn redlock(server: Server) -> Redlock {
     // A busy machine needs seconds for a TLS handshake of a debug build.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use redlock_outside::postgres::Postgres;
 use redlock_outside::{Certificates, HANG, block_on};
-use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::records::SqlRecords;
 
 /// Connects, and retries until the server accepts connections.
 async fn records(url: &str) -> SqlRecords {

@@ -7,7 +7,8 @@ use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::{BoxError, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{
     Decision, NoAnswer, Service, call, charge, find, pending_charges, retries, second_clicks,
 };

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use axum::http::{Request, StatusCode};
 use axum::{BoxError, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{Service, abandoned_payments, call};
 
 /// Counts the errors of its handler and its job.

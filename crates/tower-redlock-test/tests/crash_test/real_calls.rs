@@ -6,7 +6,8 @@ use std::time::Duration;
 use axum::{Router, http::Request};
 use redlock_core::Redlock;
 use tokio::time::{Instant, sleep};
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{Service, block_on, call, call_async, find, pending_charges, retries};
 
 use crate::wrong_handlers::{Route, right, route};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use axum::http::{Request, StatusCode};
 use axum::{Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{
     Service, abandoned_payments, call, charge, pending_charges, retries, second_clicks,
 };

@@ -11,7 +11,8 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use redlock_core::Redlock;
 use tokio::time::{Instant, sleep};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, key};
 use tower_redlock_test::{
     Decision, NoAnswer, Service, call, card, charge, find, retries, second_clicks,
@@ -40,10 +41,10 @@ impl<F: Fn(Redlock, MemoryRecords) -> MethodRouter> Service for App<F> {
     }
 }
 
-pub(crate) fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer<MemoryRecords> {
+pub(crate) fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock, records)
         .caller(|_: &Parts| "alice")
-        .on_unfinished(Unfinished::PassToHandler)
+        .rerun_after(Duration::ZERO)
         .keep_for(Duration::MAX)
 }
 

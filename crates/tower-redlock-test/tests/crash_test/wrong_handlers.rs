@@ -8,7 +8,8 @@ use axum::http::{Request, StatusCode, request::Parts};
 use axum::response::IntoResponse;
 use axum::{Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{
     self as crash_test, Decision, NoAnswer, Service, abandoned_payments, call, pending_charges,
     retries, second_clicks,
@@ -25,7 +26,7 @@ impl Service for Route {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
         let once = IdempotencyLayer::new(redlock, records)
             .caller(|_: &Parts| "alice")
-            .on_unfinished(Unfinished::PassToHandler)
+            .rerun_after(Duration::ZERO)
             .keep_for(self.1);
         Router::new().route("/", self.0.clone().route_layer(once))
     }
@@ -98,7 +99,7 @@ fn a_handler_that_hangs_after_an_error_does_not_pass() {
 #[should_panic(expected = "told that the payment is done, but was not charged")]
 fn a_lookup_that_returns_a_bool_takes_a_declined_card_for_paid() {
     mod provider {
-        use tower_redlock::idempotency::RecordId;
+        use tower_redlock::records::RecordId;
 
         use super::*;
 

@@ -6,7 +6,8 @@ use axum::extract::State;
 use axum::http::{Request, StatusCode, request::Parts};
 use axum::{BoxError, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{
     Decision, NoAnswer, Service, abandoned_payments, call, charge, find, pending_charges, retries,
     second_clicks,
@@ -97,7 +98,7 @@ impl Service for Shop {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
         let once = IdempotencyLayer::new(redlock, records)
             .caller(|_: &Parts| "alice")
-            .on_unfinished(Unfinished::Rerun)
+            .safe_to_repeat()
             .keep_for(std::time::Duration::MAX);
         Router::new().route("/", post(pay).route_layer(once)).with_state(self.clone())
     }

@@ -30,8 +30,7 @@ pub struct Exclusive;
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
 /// use tower_redlock::extract::{Read, Write};
-/// use tower_redlock::redlock_core::{Key, Redlock};
-/// use tower_redlock::{LockResource, Locked, RedlockLayer};
+/// use tower_redlock::{Key, LockResource, Locked, Redlock, RedlockLayer};
 /// # use serde::Deserialize;
 /// # #[derive(Deserialize)] struct CatalogId(String);
 /// # impl LockResource for CatalogId {
@@ -104,8 +103,7 @@ pub struct Write;
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
 /// use tower_redlock::extract::Permits;
-/// use tower_redlock::redlock_core::{Key, Redlock};
-/// use tower_redlock::{LockResource, Locked, RedlockLayer};
+/// use tower_redlock::{Key, LockResource, Locked, Redlock, RedlockLayer};
 /// # use serde::Deserialize;
 /// # #[derive(Deserialize)] struct Provider(String);
 /// # impl LockResource for Provider {

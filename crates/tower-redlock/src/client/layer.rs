@@ -52,7 +52,7 @@ use crate::{BoxError, BoxFuture};
 /// use http::Request;
 /// use tower::{Layer, ServiceExt};
 /// use tower_redlock::client::RetryLayer;
-/// use tower_redlock::redlock_core::Redlock;
+/// use tower_redlock::Redlock;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -8,9 +8,9 @@
 //! use http::{Request, StatusCode};
 //! use tower::{ServiceBuilder, ServiceExt};
 //! use tower_redlock::client::{RetryLayer, Tries};
-//! use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-//! use tower_redlock::redlock_core::Redlock;
-//! use tower_redlock::{RedlockLayer, key};
+//! use tower_redlock::idempotency::IdempotencyLayer;
+//! use tower_redlock::records::MemoryRecords;
+//! use tower_redlock::{Redlock, RedlockLayer, key};
 //!
 //! # #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -49,7 +49,7 @@
 //! | no response within the `try_timeout` | yes |
 //! | a small response with a truncated body, whatever its status | yes |
 //! | 408, 423, 429, 502, 503, 504, or Cloudflare's 520 to 524 | yes, unless a row below applies |
-//! | 409, unless its type is `outcome-unknown` | if the request has an `Idempotency-Key`, or the response has a `Retry-After` |
+//! | 409, including `outcome-pending`, but not `outcome-unknown` | if the request has an `Idempotency-Key`, or the response has a `Retry-After` |
 //! | a 500 of type `lock-lost` or `closing`, which means that the service cancelled the handler | if the request has an `Idempotency-Key`, unless a row below applies |
 //! | a stored response (one with `Idempotent-Replayed` or `Idempotency-Expires-In`) whose body is complete, whatever its status | no, because a retry would get the same response |
 //! | a response of type `outcome-unknown` whose body is complete, whatever its status | no, because the service itself does not know whether the work was done |

@@ -14,8 +14,7 @@
 //! # use axum::body::Body;
 //! # use serde::Deserialize;
 //! # use tower::ServiceExt;
-//! # use tower_redlock::RedlockLayer;
-//! # use tower_redlock::redlock_core::{Key, Redlock};
+//! # use tower_redlock::{Key, Redlock, RedlockLayer};
 //! # #[derive(Deserialize)] struct AccountId(String);
 //! # impl LockResource for AccountId {
 //! #     fn lock_key(&self) -> Key { Key::hashed(format!("account:{}", self.0)) }

@@ -14,7 +14,8 @@ use redlock_core::{FencingToken, Key};
 /// use std::error::Error;
 ///
 /// use tower_redlock::fencing::FenceStore;
-/// use tower_redlock::redlock_core::{FencingToken, Key};
+/// use tower_redlock::redlock_core::FencingToken;
+/// use tower_redlock::Key;
 /// # struct Database;
 /// # impl Database {
 /// #     async fn execute(&self, _: &str, _: (&[u8], u64)) -> Result<u64, std::io::Error> { Ok(1) }

@@ -30,7 +30,7 @@ impl PendingRecord {
     /// If the handler does all of its work in this transaction, the work is done exactly once. Set
     /// the handler up as follows:
     ///
-    /// - Set [`Unfinished::Rerun`](super::Unfinished::Rerun). A request without a record has done
+    /// - Set [`safe_to_repeat`](super::IdempotencyLayer::safe_to_repeat). A request without a record has done
     ///   no work, so its retry can safely run the handler. In a running service, set this policy
     ///   last: after all instances use `save_in`, and after you have reconciled the requests that
     ///   were interrupted before then. The work of those requests may be done, and a retry would
@@ -58,8 +58,9 @@ impl PendingRecord {
     /// use http::{Request, StatusCode};
     /// use sqlx::{AnyPool, any::AnyPoolOptions};
     /// use tower::ServiceExt;
-    /// use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
-    /// use tower_redlock::redlock_core::Redlock;
+    /// use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+    /// use tower_redlock::records::SqlRecords;
+    /// use tower_redlock::Redlock;
     ///
     /// type BoxError = Box<dyn std::error::Error + Send + Sync>;
     ///
@@ -98,7 +99,7 @@ impl PendingRecord {
     /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }
     /// let once = IdempotencyLayer::new(Redlock::in_memory(), records)
     ///     .caller(user)
-    ///     .on_unfinished(Unfinished::Rerun)
+    ///     .safe_to_repeat()
     ///     .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     /// let app = Router::new().route("/payments", post(pay).layer(once)).with_state(database.clone());
     ///

@@ -9,8 +9,7 @@ use redlock_core::Redlock;
 /// client:
 ///
 /// ```
-/// use tower_redlock::redlock_core::{Config, Redlock};
-/// use tower_redlock::{RedlockLayer, key};
+/// use tower_redlock::{Config, Redlock, RedlockLayer, key};
 ///
 /// let config = Config::servers(["redis://redis.example.com"]).key_prefix("locks:");
 /// let redlock = Redlock::new(config.build()?);

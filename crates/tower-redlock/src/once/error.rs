@@ -45,7 +45,7 @@ impl<E: Into<BoxError>> From<E> for Failure {
 /// ```
 /// # use std::time::Duration;
 /// use tower_redlock::once::{ErrorKind, Once, not_done};
-/// # use tower_redlock::{records::MemoryRecords, redlock_core::Redlock};
+/// # use tower_redlock::{records::MemoryRecords, Redlock};
 /// # async fn load_amount(_: u64) -> std::io::Result<u64> { Err(std::io::Error::other("down")) }
 /// # async fn charge(_: &str, _: u64) -> std::io::Result<()> { Ok(()) }
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {

@@ -22,7 +22,7 @@ use super::fingerprint::Fingerprint;
 ///
 /// ```
 /// use axum::Extension;
-/// use tower_redlock::idempotency::RecordId;
+/// use tower_redlock::records::RecordId;
 ///
 /// async fn pay(Extension(id): Extension<RecordId>) {
 ///     let request = http::Request::post("https://provider.example/charges")

@@ -14,10 +14,9 @@ use http::request::Parts;
 use http::{Request, StatusCode, header};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Optional, RedisServer, needs};
-use tower_redlock::idempotency::{
-    IdempotencyLayer, PendingRecord, Persistence, RecordStore, RedisRecords, SqlRecords, Unfinished,
-};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::once::{ErrorKind, Once};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords, SqlRecords};
 
 use crate::support::text;
 use crate::{is_replayed, send};
@@ -63,13 +62,13 @@ async fn handle(record: PendingRecord) -> (StatusCode, String) {
     (StatusCode::IM_A_TEAPOT, since.unwrap_or_default())
 }
 
-fn named<T: RecordStore + Clone>(store: &T) -> IdempotencyLayer<T> {
+fn named<T: RecordStore + Clone>(store: &T) -> IdempotencyLayer {
     let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
     let member = |parts: &Parts| parts.headers["x-member"].to_str().unwrap().to_owned();
     IdempotencyLayer::new(redlock, store.clone()).caller(member)
 }
 
-async fn pay<T: RecordStore>(layer: &IdempotencyLayer<T>, key: &str, headers: &[Header]) -> Answer {
+async fn pay(layer: &IdempotencyLayer, key: &str, headers: &[Header]) -> Answer {
     let app = Router::new().route("/pay", post(handle).route_layer(layer.clone()));
     let mut request = Request::post("/pay").header("idempotency-key", key);
     for (name, value) in headers {
@@ -94,7 +93,7 @@ async fn pay<T: RecordStore>(layer: &IdempotencyLayer<T>, key: &str, headers: &[
 }
 
 /// Returns the times of the first and the latest attempt of each interrupted request, in order.
-async fn attempts<T: RecordStore>(layer: &IdempotencyLayer<T>) -> Vec<(u64, Option<u64>)> {
+async fn attempts(layer: &IdempotencyLayer) -> Vec<(u64, Option<u64>)> {
     let unfinished = layer.recovery().unfinished(100).await.unwrap();
     let mut times = Vec::new();
     for (_, attempt) in unfinished {
@@ -133,7 +132,7 @@ async fn check_0_2_3<T: RecordStore + Clone>(store: T) {
 /// Version 0.2.4 added `begin_work`, and the settling of requests with the CLI.
 async fn check_0_2_4<T: RecordStore + Clone>(store: T, starts: [u64; 2]) {
     let refusing = named(&store);
-    let finishing = named(&store).on_unfinished(Unfinished::PassToHandler);
+    let finishing = named(&store).rerun_after(Duration::ZERO);
     assert_eq!(attempts(&refusing).await, starts.map(|started_at| (started_at, None)));
 
     assert_eq!(pay(&refusing, "paid", &[ANN]).await, Replayed(201, "paid".into()));
@@ -151,7 +150,7 @@ async fn check_0_2_4<T: RecordStore + Clone>(store: T, starts: [u64; 2]) {
 /// `open-unknown`, and a recovery has estimated that of `open-estimated`.
 async fn check_0_2_5<T: RecordStore + Clone>(store: T, first: u64) {
     let refusing = named(&store);
-    let finishing = named(&store).on_unfinished(Unfinished::PassToHandler);
+    let finishing = named(&store).rerun_after(Duration::ZERO);
     let open = [
         ("open-unknown", first, None),
         ("open", first, Some(first)),
@@ -204,7 +203,7 @@ async fn check_0_2_23<T: RecordStore + Clone>(store: T) {
 async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
     let named = named(&store);
     let adding = named.clone().previously_without_caller();
-    let finishing = adding.clone().on_unfinished(Unfinished::PassToHandler);
+    let finishing = adding.clone().rerun_after(Duration::ZERO);
     assert_eq!(attempts(&named).await.len(), 4);
 
     for (kind, credentials) in

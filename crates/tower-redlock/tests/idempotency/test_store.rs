@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlock_core::FencingToken;
-use tower_redlock::idempotency::{
+use tower_redlock::records::{
     Admission, Attempt, Begun, Entry, Existing, MemoryRecords, Record, RecordId, RecordStore,
     WriteResult,
 };

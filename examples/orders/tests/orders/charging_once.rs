@@ -5,7 +5,7 @@
 // A test of `tower-redlock` keeps this file equal to the guide.
 include!("../../../../crates/tower-redlock/tests/idempotency/recipes/charging_once/program.rs");
 
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service};
 
 #[test]
@@ -49,7 +49,7 @@ fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Erro
         // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
         // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         // Remove this call if your provider has no idempotency keys, because a lookup can come too early.
-        .on_unfinished(Unfinished::PassToHandler)
+        .rerun_after(std::time::Duration::ZERO)
         .keep_for(Duration::MAX) // never forget a payment
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new()

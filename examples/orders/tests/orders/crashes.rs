@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use axum::{BoxError, Router, http::Request};
 use orders::{Decision, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service, call};
 
 #[test]

@@ -8,7 +8,7 @@ use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use sqlx::SqlitePool;
 use sqlx::sqlite::SqliteConnectOptions;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{Decision, Service, block_on, charge, find};
 
 use crate::statements::*;

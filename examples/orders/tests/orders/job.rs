@@ -11,7 +11,7 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::time::{Instant, sleep, timeout};
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tracing::Level;
 
 const MINUTE: Duration = Duration::from_secs(60);

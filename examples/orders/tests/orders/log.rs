@@ -7,7 +7,7 @@ use orders::{Decision, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
 use tower::ServiceExt;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tracing::Level;
 
 /// A shop in which each payment with the token `card` succeeds.

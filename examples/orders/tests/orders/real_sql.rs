@@ -8,7 +8,7 @@ use redlock_core::Redlock;
 use sqlx::SqlitePool;
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 use tempfile::TempDir;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service, block_on, call_async};
 
 use crate::crashes::FakeProvider;

@@ -10,7 +10,8 @@ use orders::{Decision, Payment, Provider, SqliteOrders, User, app_with_job};
 use redlock_core::Redlock;
 use sqlx::SqlitePool;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{REPLAYED, SqlRecords};
+use tower_redlock::idempotency::REPLAYED;
+use tower_redlock::records::SqlRecords;
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data");
 

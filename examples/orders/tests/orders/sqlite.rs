@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{RecordStore, SqlRecords};
+use tower_redlock::records::{RecordStore, SqlRecords};
 use tracing::Level;
 
 use crate::statements::{CREATE_TABLE, OPEN_ORDERS};

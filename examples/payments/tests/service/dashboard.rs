@@ -8,7 +8,7 @@ use redlock_tests::{HANG, clean_command, eventually, free_port};
 use reqwest::{Client, Url};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tower_redlock::idempotency::{Attempt, Existing, Fingerprint, RecordStore, SqlRecords};
+use tower_redlock::records::{Attempt, Existing, Fingerprint, RecordStore, SqlRecords};
 
 use crate::support::{Database, Provider, Service, answer, command, fleet};
 

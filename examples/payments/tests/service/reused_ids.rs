@@ -4,7 +4,8 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, eventually};
 use serde_json::{Value, json};
 use sqlx::query;
-use tower_redlock::idempotency::{IdempotencyLayer, Recovery, SqlRecords, WriteResult};
+use tower_redlock::idempotency::{IdempotencyLayer, Recovery};
+use tower_redlock::records::{SqlRecords, WriteResult};
 
 use crate::support::{Database, Log, Provider, Service, command, with_provider};
 
@@ -25,7 +26,7 @@ fn other_charges() -> [Value; 5] {
     ]
 }
 
-async fn operator_of(database: &Database) -> Recovery<SqlRecords> {
+async fn operator_of(database: &Database) -> Recovery {
     let records = SqlRecords::new(database.pool().await);
     IdempotencyLayer::new(Redlock::in_memory(), records).recovery()
 }

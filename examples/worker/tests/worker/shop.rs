@@ -8,7 +8,7 @@ use redlock_tests::{HANG, RedisServer, clean_command, eventually, provision};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::NamedTempFile;
-use tower_redlock::redlock_core::{Config, Redlock};
+use tower_redlock::{Config, Redlock};
 
 use crate::provider::Provider;
 

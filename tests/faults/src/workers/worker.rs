@@ -27,7 +27,7 @@ const STEP: Duration = Duration::from_millis(5);
 struct OnPurpose;
 
 struct Worker {
-    invoices: Once<RedisRecords>,
+    invoices: Once,
     backend: Backend,
     looks_up: bool,
     ttl: Duration,

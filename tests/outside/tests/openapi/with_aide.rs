@@ -24,8 +24,8 @@ use aide::{UseApi, openapi::OpenApi};
 use axum::{Json, Router, extract::Path};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tower_redlock::redlock_core::{Key, LockError, Redlock};
-use tower_redlock::{LockResource, Locked, RedlockLayer};
+use tower_redlock::redlock_core::LockError;
+use tower_redlock::{Key, LockResource, Locked, Redlock, RedlockLayer};
 
 /// Runs as `Locked<R>`, and is documented as `R`.
 type ApiLocked<R> = UseApi<Locked<R>, R>;

@@ -18,8 +18,8 @@ use std::time::Duration;
 use axum::extract::{Path, Query};
 use axum::{Router, routing::post};
 use serde::{Deserialize, Serialize};
-use tower_redlock::redlock_core::{Key, LockError, Redlock};
-use tower_redlock::{LockResource, Locked, RedlockLayer};
+use tower_redlock::redlock_core::LockError;
+use tower_redlock::{Key, LockResource, Locked, Redlock, RedlockLayer};
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 /// The body of a rejected request (RFC 9457).

@@ -21,7 +21,8 @@ use redlock_outside::{HANG, block_on};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, REPLAYED};
+use tower_redlock::idempotency::{IdempotencyLayer, REPLAYED};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, Rejection};
 use tower_sessions::{MemoryStore, Session, SessionManagerLayer};
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use redlock_core::Redlock;
 use redlock_core::config::ConfigBuilder;
 use redlock_tests::{HANG, Proxy, RedisServer, eventually, guarded_config, provision};
-use tower_redlock::idempotency::{Persistence, RedisRecords};
+use tower_redlock::records::{Persistence, RedisRecords};
 
 const QUARANTINE: Duration = Duration::from_secs(30);
 

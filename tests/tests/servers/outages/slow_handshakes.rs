@@ -11,7 +11,7 @@ use redlock_tests::{
     HANG, LONG_TTL, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
 };
 use tokio::time::timeout;
-use tower_redlock::idempotency::{Persistence, RecordId, RecordStore, RedisRecords};
+use tower_redlock::records::{Persistence, RecordId, RecordStore, RedisRecords};
 
 /// Longer than the second that the first connection gets.
 const SLOW: Duration = Duration::from_millis(1_400);

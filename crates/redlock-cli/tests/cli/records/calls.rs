@@ -11,12 +11,12 @@ use tower_redlock::records::{Label, RecordStore};
 use super::{HOUR, PREFIX, Shop, attempt, plant, records, results, table};
 use crate::{Ended, ended, program_started_by};
 
-fn invoices<S: RecordStore>(shop: &Shop, store: S) -> Once<S> {
+fn invoices<S: RecordStore>(shop: &Shop, store: S) -> Once {
     Once::new("invoices", shop.redlock.clone(), store, Duration::from_hours(1))
 }
 
 /// Leaves an interrupted call, and returns its id once its lock is free.
-async fn interrupt(shop: &Shop, invoices: &Once<impl RecordStore>, key: &str) -> String {
+async fn interrupt(shop: &Shop, invoices: &Once, key: &str) -> String {
     let failed =
         invoices.run::<u8, _>(key, (), async |_| Err("no answer".into())).await.unwrap_err();
     eventually(HANG, "the release", async || {
@@ -26,7 +26,7 @@ async fn interrupt(shop: &Shop, invoices: &Once<impl RecordStore>, key: &str) ->
     failed.record_id().to_string()
 }
 
-async fn call(invoices: &Once<impl RecordStore>, key: &str) -> Result<u8, ErrorKind> {
+async fn call(invoices: &Once, key: &str) -> Result<u8, ErrorKind> {
     invoices.run(key, (), async |_| Ok(7)).await.map_err(|error: Error| error.kind())
 }
 

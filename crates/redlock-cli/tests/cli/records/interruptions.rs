@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tower_redlock::idempotency::RecordStore;
+use tower_redlock::records::RecordStore;
 
 use super::{HOUR, PREFIX, Shop, attempt, plant, results};
 use crate::{Ended, code, in_terminal, started_by, with_servers};

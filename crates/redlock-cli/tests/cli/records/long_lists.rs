@@ -7,7 +7,7 @@ use std::io::{Seek, Write};
 use redlock_core::config::Safety;
 use tokio::io::AsyncReadExt;
 use tower_redlock::__private::RedisRecordsExt;
-use tower_redlock::idempotency::RecordStore;
+use tower_redlock::records::RecordStore;
 
 use super::{PREFIX, Shop};
 use crate::with_servers;

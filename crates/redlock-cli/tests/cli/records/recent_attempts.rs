@@ -4,7 +4,7 @@ use http::request::Parts;
 use redlock_core::config::Safety;
 use redlock_tests::{HANG, eventually};
 use serde_json::Value;
-use tower_redlock::idempotency::{Attempt, Existing, RecordStore, Unfinished};
+use tower_redlock::records::{Attempt, Existing, RecordStore};
 
 use super::{HOUR, MONTH, Shop, attempt, now, plant, records, results};
 
@@ -44,7 +44,7 @@ async fn list_and_show_give_the_time_of_the_latest_attempt_or_say_that_it_is_unk
 async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone() {
     let shop = Shop::start(Safety::Guarded).await;
     let ann = shop.layer().caller(|_: &Parts| "ann");
-    let app = shop.app(ann.on_unfinished(Unfinished::PassToHandler));
+    let app = shop.app(ann.rerun_after(std::time::Duration::ZERO));
 
     let id = shop.handle(&app, "lost", 504).await;
     // After the first round, the retry is a new request. Before the second, it continues an old

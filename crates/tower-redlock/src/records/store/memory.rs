@@ -40,8 +40,9 @@ use crate::records::id::RecordId;
 /// of `rerun_after` or the `min_age` of a recovery task pass. Records expire by the wall clock.
 ///
 /// ```
-/// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-/// use tower_redlock::redlock_core::Redlock;
+/// use tower_redlock::idempotency::IdempotencyLayer;
+/// use tower_redlock::records::MemoryRecords;
+/// use tower_redlock::Redlock;
 ///
 /// let records = MemoryRecords::new().max_records(1_000).max_bytes(8 * 1024 * 1024);
 /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }
@@ -160,7 +161,7 @@ impl RecordStore for MemoryRecords {
         if let Some(stored) = records.by_id.get(id) {
             return Ok(Some(stored.read()));
         }
-        // If the store is full, fail already in this lookup. With `Unfinished::Rerun` no
+        // If the store is full, fail already in this lookup. With `safe_to_repeat` no
         // in-progress record is written, so this is the last chance to reject the request before
         // its handler runs.
         self.check_room(&records)?;

@@ -129,8 +129,8 @@ pub trait RecordStore: Send + Sync + 'static {
     /// drawbacks:
     ///
     /// - [`Recovery::run`](crate::idempotency::Recovery::run) has to estimate from the expiry when
-    ///   the handler last started. Under
-    ///   [`Unfinished::PassToHandler`](crate::idempotency::Unfinished::PassToHandler), a `keep_for`
+    ///   the handler last started. With
+    ///   [`rerun_after`](crate::IdempotencyLayer::rerun_after), a `keep_for`
     ///   above 30 days makes this estimate too late, which delays aborting an interrupted request.
     ///   For example, a `keep_for` of 40 days delays it by 10 days. With `Duration::MAX`, the
     ///   request is never aborted.

@@ -15,8 +15,9 @@ use http::{Method, Request};
 use http_body_util::BodyExt;
 use redlock_core::Redlock;
 use tokio::time::{Instant, sleep, timeout};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::{Disconnect, Hold};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, Locked, RedlockLayer};
 
 use crate::support::{AFTER_CANCELLATION, Gate, send, text};
@@ -35,7 +36,7 @@ fn until_body_ends(redlock: &Redlock) -> RedlockLayer {
 }
 
 /// Stores a response without its body as soon as that has begun.
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
     once.shared_between_callers().max_response_body(1)
 }

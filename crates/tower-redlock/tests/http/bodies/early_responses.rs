@@ -22,8 +22,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::RedlockLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::MemoryRecords;
 
 use crate::{is_held, with_key};
 
@@ -45,7 +46,7 @@ fn finish_within(redlock: &Redlock) -> RedlockLayer {
     lock(redlock, "order").finish_within(60 * SECOND).unwrap()
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers()
 }
 

@@ -28,8 +28,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::{ServiceBuilder, ServiceExt};
 use tower_http::timeout::RequestBodyTimeoutLayer;
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 const BODY: &[u8] = &[b'x'; 30_000];
@@ -129,7 +130,7 @@ fn lock(redlock: &Redlock, key: &'static str) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), move |_: &Parts| key)
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers()
 }
 

@@ -19,7 +19,8 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Notify;
 use tower::{Layer, ServiceBuilder, ServiceExt, service_fn};
 use tower_redlock::client::RetryLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 use super::{Answer, hyper_client, patient, send, serve};
 

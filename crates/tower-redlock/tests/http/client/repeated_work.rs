@@ -12,7 +12,8 @@ use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
 use tower::Layer;
 use tower_redlock::client::RetryLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer, Rejection};
 
 use super::{Answer, send};
@@ -148,7 +149,7 @@ async fn a_recorded_request_is_retried_until_its_handler_finishes() {
     };
     let once = IdempotencyLayer::new(shop.redlock.clone(), MemoryRecords::new())
         .shared_between_callers()
-        .on_unfinished(Unfinished::PassToHandler);
+        .rerun_after(Duration::ZERO);
 
     let answer = shop.call(Method::POST, any(pay).layer((once, shop.locks()))).await;
 

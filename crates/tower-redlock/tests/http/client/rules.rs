@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep};
 use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::client::RetryLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 use super::send;
 

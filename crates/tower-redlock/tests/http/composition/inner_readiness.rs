@@ -198,7 +198,8 @@ async fn the_inner_service_is_polled_ready_before_each_call() {
 
 #[tokio::test]
 async fn an_idempotency_layer_polls_the_inner_service_ready_for_every_request() {
-    use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+    use tower_redlock::idempotency::IdempotencyLayer;
+    use tower_redlock::records::MemoryRecords;
     let layer =
         IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let service = layer.optional().layer(Strict::default());

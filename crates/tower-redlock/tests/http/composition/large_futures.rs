@@ -18,9 +18,10 @@ use tokio::task::yield_now;
 use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_redlock::client::RetryLayer;
 use tower_redlock::fencing::{self, FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{self, IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{self, IdempotencyLayer};
 use tower_redlock::layer::Disconnect;
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, key};
 
 /// The memory that the handler keeps across an await.
@@ -58,7 +59,7 @@ fn lock() -> RedlockLayer {
     RedlockLayer::new(Redlock::in_memory(), key::path())
 }
 
-fn once() -> IdempotencyLayer<MemoryRecords> {
+fn once() -> IdempotencyLayer {
     IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::default()).shared_between_callers()
 }
 

@@ -13,7 +13,8 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{Locked, RedlockLayer, key};
 
 use crate::support::{send, text};
@@ -37,7 +38,7 @@ fn locks(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::scope_only(redlock.clone())
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers()
 }
 

@@ -25,7 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redlock::extract::{LockAccess, Permits, Write};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, Locked, RedlockLayer, delegate_lock_resource};
 
 use crate::AccountId;
@@ -125,7 +126,7 @@ fn instance(redlock: &Redlock, bank: &Bank, route: MethodRouter<Bank>) -> Router
     Router::new().route("/{id}", route).layer(locks).with_state(bank.clone())
 }
 
-fn once() -> IdempotencyLayer<MemoryRecords> {
+fn once() -> IdempotencyLayer {
     IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers()
 }
 

@@ -12,7 +12,8 @@ use redlock_core::config::Safety;
 use redlock_core::{Config, Key, Redlock};
 use redlock_tests::{Fleet, HANG, all_answer, eventually, provision};
 use serde::Deserialize;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Gate, SERVER_DEADLINE, problem, send};

@@ -14,7 +14,8 @@ use redlock_core::Redlock;
 use tower::util::MapRequestLayer;
 use tower::{Layer, ServiceExt};
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer, fencing, key};
 
 use crate::support::{Gate, send, text};

@@ -17,8 +17,9 @@ use redlock_tests::{Fleet, HANG, eventually};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tower_redlock::extract::Permits;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::{RejectionKind, RetryAfter};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 use crate::support::{Client, Gate, redlock_on, send, serve};

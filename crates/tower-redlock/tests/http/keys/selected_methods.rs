@@ -6,7 +6,8 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Gate, send};

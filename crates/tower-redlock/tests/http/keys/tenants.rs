@@ -7,8 +7,9 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use redlock_core::{Key, Redlock};
 use serde::Deserialize;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::key::KeyRejection;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Client, send, serve};

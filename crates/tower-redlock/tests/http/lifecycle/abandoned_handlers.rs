@@ -10,8 +10,9 @@ use http::{Method, Request};
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, own_process};
 use tokio::time::{Instant, sleep, timeout};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::{Disconnect, Lost};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer, key};
 use tracing::Level;
 

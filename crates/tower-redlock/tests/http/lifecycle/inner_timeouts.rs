@@ -24,11 +24,10 @@ use tonic::{Code, Status};
 use tower::layer::layer_fn;
 use tower::{ServiceExt, service_fn};
 use tower_http::timeout::TimeoutLayer;
-use tower_redlock::idempotency::{
-    IdempotencyLayer, MemoryRecords, PendingRecord, REPLAYED, Unfinished,
-};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, REPLAYED};
 use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 use tracing::Level;
 
@@ -61,7 +60,7 @@ fn scope_only(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::scope_only(redlock.clone())
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers()
 }
 
@@ -291,7 +290,7 @@ async fn the_408_for_a_slow_request_body_frees_the_key_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_replayed_504_frees_the_key_at_once() {
     let redlock = Redlock::in_memory();
-    let stores_failures = once(&redlock).on_unfinished(Unfinished::Rerun);
+    let stores_failures = once(&redlock).safe_to_repeat();
     let route = hangs().layer((lock(&redlock, ACCOUNT), stores_failures, answers_after(1, 504)));
     call(route.clone()).await;
     sleep(TTL + MOMENT).await;

@@ -13,8 +13,9 @@ use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
 use tokio::time::{Instant, sleep, timeout};
 use tower::limit::GlobalConcurrencyLimitLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::OnUnavailable;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Gate, send};
@@ -30,7 +31,7 @@ fn outer(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), key::path())
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
     once.shared_between_callers().finish_within(LIMIT).unwrap()
 }

@@ -8,7 +8,8 @@ use axum::routing::post;
 use http::{Request, StatusCode};
 use redlock_core::{Config, ErrorKind, Key, Redlock};
 use serde::Deserialize;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 use crate::keyed;

@@ -8,8 +8,9 @@ use futures_util::FutureExt;
 use http::{Request, StatusCode};
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, REPLAYED};
+use tower_redlock::idempotency::{IdempotencyLayer, REPLAYED};
 use tower_redlock::layer::{Disconnect, Hold, Lost};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer, key};
 use tracing::Level;
 

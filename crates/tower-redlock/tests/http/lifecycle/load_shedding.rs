@@ -15,7 +15,8 @@ use redlock_core::Redlock;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 use tower::Layer;
-use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{Locked, RedlockLayer};
 
 use crate::support::send;
@@ -43,7 +44,7 @@ fn app(route: MethodRouter) -> Router {
     Router::new().route("/{millis}/{status}", route)
 }
 
-fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
+fn once(redlock: &Redlock) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers()
 }
 

@@ -7,7 +7,8 @@ use axum::routing::{MethodRouter, post};
 use http::{Request, request::Parts};
 use redlock_core::Redlock;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::support::send;
@@ -31,7 +32,7 @@ fn scope_only(limit: Duration) -> RedlockLayer {
     RedlockLayer::scope_only(Redlock::in_memory()).finish_within(limit).unwrap()
 }
 
-fn once(limit: Duration) -> IdempotencyLayer<MemoryRecords> {
+fn once(limit: Duration) -> IdempotencyLayer {
     let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
     once.shared_between_callers().finish_within(limit).unwrap()
 }

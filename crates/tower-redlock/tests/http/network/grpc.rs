@@ -13,8 +13,9 @@ use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::layer::{Hold, RejectionKind};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockScope, RedlockLayer, key};
 
 fn per_order(redlock: &Redlock) -> RedlockLayer {

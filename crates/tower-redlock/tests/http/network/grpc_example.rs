@@ -29,9 +29,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{
-    LockedAttempt, MemoryRecords, PendingRecord, RecordId, Unfinished,
-};
+use tower_redlock::idempotency::{LockedAttempt, PendingRecord};
+use tower_redlock::records::{MemoryRecords, RecordId};
 use tower_redlock::{IdempotencyLayer, RedlockLayer, stop_signal};
 
 use self::example::proto::{Order, OrderId, OrderStream, Orders, Receipt};
@@ -81,7 +80,7 @@ impl<S: Orders> Orders for GatedShop<S> {
     }
 }
 
-type Layers = (IdempotencyLayer<MemoryRecords>, RedlockLayer);
+type Layers = (IdempotencyLayer, RedlockLayer);
 
 /// A change to the layers of the example.
 type Variant = fn(Layers) -> Layers;
@@ -94,7 +93,7 @@ struct Instance {
     address: SocketAddr,
     redlock: Redlock,
     database: Database,
-    once: IdempotencyLayer<MemoryRecords>,
+    once: IdempotencyLayer,
     gate: Gate,
     running: JoinHandle<()>,
 }
@@ -189,7 +188,7 @@ impl Instance {
     }
 
     /// Locks the only interrupted call.
-    async fn interrupted(&self) -> LockedAttempt<MemoryRecords> {
+    async fn interrupted(&self) -> LockedAttempt {
         let id = self.interrupted_id().await;
         self.once.recovery().lock(&id).await.unwrap().unwrap()
     }
@@ -394,7 +393,7 @@ impl Orders for FailingShop {
     }
 }
 
-const CONTINUES: Variant = |(once, lock)| (once.on_unfinished(Unfinished::PassToHandler), lock);
+const CONTINUES: Variant = |(once, lock)| (once.rerun_after(Duration::ZERO), lock);
 
 #[tokio::test]
 async fn the_failure_of_a_handler_leaves_its_call_unfinished() {
@@ -619,7 +618,7 @@ async fn after_an_interruption() -> Instance {
 }
 
 async fn complete(
-    once: &IdempotencyLayer<MemoryRecords>,
+    once: &IdempotencyLayer,
     id: RecordId,
     receipt: Receipt,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {

@@ -13,9 +13,10 @@ use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
 use tower::ServiceExt;
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::{RejectionKind, RejectionResponse};
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Client, send, serve};
@@ -26,7 +27,7 @@ struct Layers {
     lock: RedlockLayer,
     fence: FenceLayer,
     body: ReadBodyLayer<fn(tower_redlock::read_body::WholeBody) -> Body>,
-    once: IdempotencyLayer<MemoryRecords>,
+    once: IdempotencyLayer,
 }
 
 const PATHS: [&str; 4] = ["/lock", "/fence", "/body", "/once"];

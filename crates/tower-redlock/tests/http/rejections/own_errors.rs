@@ -6,7 +6,8 @@ use axum::routing::post;
 use http::{Request, StatusCode};
 use redlock_core::Redlock;
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{RedlockLayer, Rejection, key};
 
 use crate::support::{send, text};

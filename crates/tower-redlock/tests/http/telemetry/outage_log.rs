@@ -14,10 +14,11 @@ use redlock_core::{Config, FencingToken, Key, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
 use tower_redlock::fencing::{FenceLayer, FenceStore};
-use tower_redlock::idempotency::{
-    Attempt, Entry, Existing, IdempotencyLayer, Record, RecordId, RecordStore, WriteResult,
-};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::OnUnavailable;
+use tower_redlock::records::{
+    Attempt, Entry, Existing, Record, RecordId, RecordStore, WriteResult,
+};
 use tower_redlock::{LockScope, RedlockLayer, fencing, key};
 use tracing::Level;
 

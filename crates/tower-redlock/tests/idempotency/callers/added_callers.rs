@@ -10,18 +10,17 @@ use http::{Request, Response};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, own_process};
-use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, MemoryRecords, RecordId, RecordStore, Unfinished, WithoutCaller,
-};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, WithoutCaller};
+use tower_redlock::records::{MemoryRecords, RecordId, RecordStore};
 
 use crate::callers::default_callers::{earlier_with_token, interrupt, token};
 use crate::callers::stored::{Earlier, own_id};
+use crate::policy::{Policy, WithPolicy};
 use crate::support::{problem, text};
 use crate::test_store::{Call, Observed, Observer};
 use crate::{Store, Work, is_replayed, keyed, send};
 
-const POLICIES: [Unfinished; 3] =
-    [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
+const POLICIES: [Policy; 3] = [Policy::Refuse, Policy::RerunAtOnce, Policy::SafeToRepeat];
 
 /// No guess reads this header.
 fn user(parts: &Parts) -> String {
@@ -52,18 +51,17 @@ fn with_token(expires: u32) -> Builder {
 }
 
 /// The layer with and without `previously_without_caller`.
-fn layers<T: RecordStore>(store: T, policy: Unfinished) -> [IdempotencyLayer<T>; 2] {
-    let named =
-        IdempotencyLayer::new(Redlock::in_memory(), store).caller(user).on_unfinished(policy);
+fn layers<T: RecordStore>(store: T, policy: Policy) -> [IdempotencyLayer; 2] {
+    let named = IdempotencyLayer::new(Redlock::in_memory(), store).caller(user).with_policy(policy);
     [named.clone().previously_without_caller(), named]
 }
 
-fn waiting(store: &Store, policy: Unfinished) -> IdempotencyLayer<Store> {
+fn waiting(store: &Store, policy: Policy) -> IdempotencyLayer {
     let [adding, _] = layers(Arc::clone(store), policy);
     adding.wait(HANG)
 }
 
-fn tells_id(layer: IdempotencyLayer<Store>) -> Router {
+fn tells_id(layer: IdempotencyLayer) -> Router {
     let handler = async |Extension(id): Extension<RecordId>| id.to_string();
     Router::new().route("/", post(handler)).layer(layer)
 }
@@ -127,7 +125,7 @@ async fn instances_with_and_without_the_call_lock_a_duplicate_out_and_then_repla
 #[tokio::test]
 async fn users_with_one_legacy_id_run_at_once_and_get_their_own_responses() {
     for (name, value) in &credentials() {
-        let [adding, _] = layers(Store::default(), Unfinished::Refuse);
+        let [adding, _] = layers(Store::default(), Policy::Refuse);
         let slow = Work::default();
         let apps = [slow.app(adding.clone()), tells_id(adding)];
         let of = |user| of(user).header(*name, value);
@@ -151,7 +149,7 @@ async fn a_request_that_began_without_a_caller_finishes_under_its_legacy_id() {
         let store = Store::default();
         let earlier = Earlier::new("order-1").with(credentials.0, &credentials.1);
         earlier.interrupt(&store).await;
-        let layer = waiting(&store, Unfinished::PassToHandler);
+        let layer = waiting(&store, Policy::RerunAtOnce);
         let app = tells_id(layer.clone());
 
         interrupt(&Work::ungated().app(layer), ann(credentials)).await;
@@ -171,7 +169,7 @@ async fn a_refreshed_token_is_refused_before_while_and_after_an_earlier_request_
     let store = Store::default();
     let earlier = earlier_with_token(1);
     earlier.interrupt(&store).await;
-    let [adding, _] = layers(store, Unfinished::PassToHandler);
+    let [adding, _] = layers(store, Policy::RerunAtOnce);
     let app = work.app(adding);
 
     let before = send(&app, with_token(2), "").await;
@@ -203,7 +201,7 @@ async fn an_attempt_without_an_alias_is_not_continued_after_a_retry_with_another
         if is_finished {
             earlier_with_token(2).finish(&store).await;
         }
-        let app = work.app(waiting(&store, Unfinished::PassToHandler));
+        let app = work.app(waiting(&store, Policy::RerunAtOnce));
 
         assert_eq!(send(&app, with_token(1), "").await.status(), status);
         assert_eq!(work.times(), 0);
@@ -213,7 +211,7 @@ async fn an_attempt_without_an_alias_is_not_continued_after_a_retry_with_another
 #[tokio::test]
 async fn an_attempt_under_the_own_id_comes_before_an_earlier_attempt_but_not_before_a_response() {
     let store = Store::default();
-    let layer = waiting(&store, Unfinished::PassToHandler);
+    let layer = waiting(&store, Policy::RerunAtOnce);
     let earlier = Earlier::new("order-1");
     for user in ["ann", "bob"] {
         interrupt(&Work::ungated().app(layer.clone()), of(user)).await;
@@ -232,7 +230,7 @@ async fn a_copy_under_the_legacy_id_is_never_replayed() {
     for key in ["order-1", "8e03978e-40d5-43dd-bc93-6894a57f9324"] {
         let store = Store::default();
         Earlier::new(key).with_stored("redlock-record", "copy").finish(&store).await;
-        let app = tells_id(waiting(&store, Unfinished::Refuse));
+        let app = tells_id(waiting(&store, Policy::Refuse));
 
         let response = send(&app, keyed(key).header("x-consumer-id", "bob"), "").await;
 
@@ -249,7 +247,7 @@ async fn a_recovered_request_that_began_without_a_caller_is_handled_only_if_it_w
         let store = Store::default();
         let earlier = earlier_with_token(1);
         earlier.interrupt(&store).await;
-        let layer = waiting(&store, Unfinished::Refuse);
+        let layer = waiting(&store, Policy::Refuse);
         let app = work.app(layer.clone());
         assert_eq!(send(&app, with_token(expires), "").await.status(), 409);
 
@@ -270,7 +268,7 @@ async fn a_recovered_request_that_began_without_a_caller_is_handled_only_if_it_w
 
 #[tokio::test]
 async fn the_other_ways_to_name_a_caller_can_be_added_too() {
-    type Setup = fn(IdempotencyLayer<Store, WithoutCaller>) -> IdempotencyLayer<Store>;
+    type Setup = fn(IdempotencyLayer<WithoutCaller>) -> IdempotencyLayer;
     let event = r#"{"id":1}"#;
     let anonymous = Earlier::new("1").with_body(event);
     let guessed = anonymous.clone().with("authorization", "Basic YTpi");
@@ -305,7 +303,7 @@ async fn a_409_names_a_legacy_id_only_to_its_token_and_the_log_always_does() {
         let earlier = earlier_with_token(1);
         earlier.interrupt(&store).await;
         let id = earlier.id().to_string();
-        let app = tells_id(waiting(&store, Unfinished::Refuse));
+        let app = tells_id(waiting(&store, Policy::Refuse));
 
         let refused = problem(send(&app, with_token(expires), "").await).await;
 

@@ -8,7 +8,8 @@ use axum::{Extension, Router};
 use http::request::Parts;
 use redlock_core::Redlock;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, RecordId, RecordStore, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{RecordId, RecordStore};
 use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::callers::stored::{Earlier, own_id};
@@ -17,11 +18,11 @@ use crate::{Store, is_replayed, keyed, send};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn layer<T: RecordStore>(redlock: &Redlock, store: T) -> IdempotencyLayer<T> {
+fn layer<T: RecordStore>(redlock: &Redlock, store: T) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), store)
         .caller(|_: &Parts| "ann")
         .previously_without_caller()
-        .on_unfinished(Unfinished::PassToHandler)
+        .rerun_after(Duration::ZERO)
         .wait(10 * SECOND)
 }
 

@@ -4,10 +4,9 @@ use axum::routing::any;
 use axum::{Extension, Router};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
-use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, PendingRecord, Record, RecordId, RecordStore, Unfinished,
-};
+use tower_redlock::idempotency::PendingRecord;
 use tower_redlock::key::KeyRejection;
+use tower_redlock::records::{Attempt, Existing, Fingerprint, Record, RecordId, RecordStore};
 
 use crate::callers::stored::hash;
 use crate::support::text;
@@ -171,7 +170,7 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
         assert_eq!(record.id(), id);
         id.to_string()
     };
-    let layer = upgraded(&store).on_unfinished(Unfinished::PassToHandler);
+    let layer = upgraded(&store).rerun_after(std::time::Duration::ZERO);
     let app = Router::new().route("/", any(handler)).layer(layer);
     assert_eq!(text(send(&app, lower_case(), "").await).await, id.to_string());
     assert!(is_replayed(&send(&app, lower_case(), "").await));

@@ -3,7 +3,7 @@
 
 use http::{HeaderMap, StatusCode};
 use sha2::{Digest, Sha256};
-use tower_redlock::idempotency::{Attempt, Existing, Fingerprint, Record, RecordId, RecordStore};
+use tower_redlock::records::{Attempt, Existing, Fingerprint, Record, RecordId, RecordStore};
 
 /// The start time that marks an attempt as an alias.
 const ALIAS_START: u64 = 253_402_300_799;

@@ -20,14 +20,15 @@ use redlock_tests::{Fleet, HANG, Postgres, clean_command, eventually, provision}
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::watch;
-use tower_redlock::idempotency::{
-    Attempt, Entry, Existing, IdempotencyLayer, PendingRecord, Record, RecordId, RecordStore,
-    SqlRecords, Unfinished, WriteResult,
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::layer::Lost;
+use tower_redlock::records::{
+    Attempt, Entry, Existing, Record, RecordId, RecordStore, SqlRecords, WriteResult,
 };
 #[cfg(feature = "bb8-redis")]
-use tower_redlock::idempotency::{Persistence, RedisRecords};
-use tower_redlock::layer::Lost;
+use tower_redlock::records::{Persistence, RedisRecords};
 
+use crate::policy::{Policy, WithPolicy};
 use crate::send;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -127,20 +128,20 @@ impl<T: Records> Service<T> {
         Self { database, records, redlock, stop: Stop::default() }
     }
 
-    fn layer(&self, policy: Unfinished) -> IdempotencyLayer<StoppingStore<T>> {
+    fn layer(&self, policy: Policy) -> IdempotencyLayer {
         let store = StoppingStore { records: self.records.clone(), stop: self.stop.clone() };
         let layer = IdempotencyLayer::new(self.redlock.clone(), store)
             .shared_between_callers()
-            .on_unfinished(policy);
+            .with_policy(policy);
         // A request that has stopped stays there, even if a busy machine renews its lock too late.
         layer.lock(|lock| Ok(lock.wait(HANG).on_lost(Lost::Continue))).unwrap()
     }
 
     fn app(&self) -> Router {
         Router::new()
-            .route("/refuse", post(charge::<T>).layer(self.layer(Unfinished::Refuse)))
-            .route("/tell", post(charge::<T>).layer(self.layer(Unfinished::PassToHandler)))
-            .route("/transaction", post(charge_once::<T>).layer(self.layer(Unfinished::Rerun)))
+            .route("/refuse", post(charge::<T>).layer(self.layer(Policy::Refuse)))
+            .route("/tell", post(charge::<T>).layer(self.layer(Policy::RerunAtOnce)))
+            .route("/transaction", post(charge_once::<T>).layer(self.layer(Policy::SafeToRepeat)))
             .with_state(self.clone())
     }
 
@@ -349,7 +350,7 @@ async fn is_charged_exactly_once<T: Records>(test: &'static str, database: Strin
     }
     service.charged().await;
 
-    let recovery = service.layer(Unfinished::Refuse).recovery();
+    let recovery = service.layer(Policy::Refuse).recovery();
     let unfinished = recovery.unfinished(keys.len()).await.unwrap();
     assert_eq!(unfinished.len(), keys.iter().filter(|key| interrupted(key)).count());
     for (id, _) in unfinished {

@@ -8,9 +8,10 @@ use redlock_core::Redlock;
 use redlock_tests::{Fleet, HANG, Log, Postgres, eventually, own_process};
 use sqlx::{AnyPool, AssertSqlSafe};
 use tokio::time::{advance, pause, resume};
-use tower_redlock::idempotency::{
-    Attempt, Entry, Existing, Fingerprint, IdempotencyLayer, Persistence, RecordId, RecordStore,
-    RedisRecords, SqlRecords,
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{
+    Attempt, Entry, Existing, Fingerprint, Persistence, RecordId, RecordStore, RedisRecords,
+    SqlRecords,
 };
 use tracing::Instrument;
 

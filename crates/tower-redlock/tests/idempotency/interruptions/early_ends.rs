@@ -12,10 +12,11 @@ use redlock_tests::HANG;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::LockScope;
-use tower_redlock::idempotency::{IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::Disconnect;
 
 use super::{interruptible, is_outcome_unknown};
+use crate::policy::{Policy, WithPolicy};
 use crate::support::{Gate, problem, text};
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
@@ -152,12 +153,12 @@ async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
 #[tokio::test]
 async fn after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() {
     for (policy, retried, times, unfinished) in
-        [(Unfinished::Refuse, 409, 1, 1), (Unfinished::Rerun, 201, 2, 0)]
+        [(Policy::Refuse, 409, 1, 1), (Policy::SafeToRepeat, 201, 2, 0)]
     {
         let work = Work::ungated();
         // After a panic, the lock is released in the background.
         let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
-        let layer = layer.on_unfinished(policy);
+        let layer = layer.with_policy(policy);
         let recovery = layer.recovery();
         let app = work.app(layer).layer(CatchPanicLayer::new());
 

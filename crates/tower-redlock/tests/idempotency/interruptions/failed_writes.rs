@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use crate::policy::Policy::{Refuse, RerunAtOnce, SafeToRepeat};
 use axum::Router;
 use axum::routing::{any, post};
 use futures_util::future::join_all;
@@ -14,11 +15,12 @@ use redlock_core::config::Safety::{Guarded, Plain};
 use redlock_core::{Config, Redlock};
 use redlock_tests::own_process;
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
-use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, Unfinished};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
 use tower_redlock::layer::Disconnect;
+use tower_redlock::records::RecordStore;
 
 use crate::callers::default_callers::interrupt;
+use crate::policy::{Policy, WithPolicy};
 use crate::support::{Gate, text};
 use crate::test_store::TestStore;
 use crate::{Work, is_replayed, keyed, send};
@@ -30,14 +32,8 @@ fn locks(safety: Safety) -> Redlock {
 }
 
 /// Each layer has its own locks, so two of them act like two holders of one lock.
-fn layer<T: RecordStore + Clone>(
-    store: &T,
-    safety: Safety,
-    policy: Unfinished,
-) -> IdempotencyLayer<T> {
-    IdempotencyLayer::new(locks(safety), store.clone())
-        .shared_between_callers()
-        .on_unfinished(policy)
+fn layer<T: RecordStore + Clone>(store: &T, safety: Safety, policy: Policy) -> IdempotencyLayer {
+    IdempotencyLayer::new(locks(safety), store.clone()).shared_between_callers().with_policy(policy)
 }
 
 /// Returns a store whose writes of attempts wait at the gate.
@@ -67,7 +63,7 @@ async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_f
             sleep(SECOND).await;
 
             let layer = IdempotencyLayer::new(redlock, Arc::clone(&store)).shared_between_callers();
-            let app = work.app(layer.clone().on_unfinished(PassToHandler));
+            let app = work.app(layer.clone().with_policy(RerunAtOnce));
             store.begin_fails.store(fails, SeqCst);
             if !is_late {
                 gate.open();
@@ -125,7 +121,7 @@ async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
             sleep(SECOND).await;
             store.finds_nothing.store(is_unseen, SeqCst);
             let retry = IdempotencyLayer::new(redlock, Arc::clone(&store)).shared_between_callers();
-            let app = work.app(retry.clone().on_unfinished(PassToHandler));
+            let app = work.app(retry.clone().with_policy(RerunAtOnce));
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
 
             retry.detached().finished().await;
@@ -139,7 +135,7 @@ async fn a_write_without_a_reply_keeps_the_trace_of_a_later_handler() {
     for safety in [Guarded, Plain] {
         // The removal arrives after the retry has begun.
         let store = Arc::new(TestStore { abort_delay: 25 * SECOND, ..silent_store() });
-        let layer = layer(&store, safety, PassToHandler);
+        let layer = layer(&store, safety, RerunAtOnce);
         let app = Work::ungated().app(layer.clone());
 
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
@@ -190,12 +186,12 @@ async fn early_removals_are_tried_once_and_do_not_crowd_out_a_response() {
 #[tokio::test(start_paused = true)]
 async fn a_late_attempt_does_not_remove_that_of_the_next_holder() {
     for safety in [Guarded, Plain] {
-        for (policy, fails) in [(Refuse, false), (Refuse, true), (PassToHandler, false)] {
+        for (policy, fails) in [(Refuse, false), (Refuse, true), (RerunAtOnce, false)] {
             let (store, gate) = slow_store();
             let redlock = locks(safety);
             let slow =
                 IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
-            let app = Work::ungated().app(slow.clone().on_unfinished(policy));
+            let app = Work::ungated().app(slow.clone().with_policy(policy));
 
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
 
@@ -218,7 +214,7 @@ async fn without_fencing_tokens_a_late_attempt_stays_if_a_retry_may_replace_it()
     let begin_gate = Some(gate.clone());
     let abort_delay = 60 * SECOND;
     let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
-    let layer = layer(&store, Plain, PassToHandler);
+    let layer = layer(&store, Plain, RerunAtOnce);
     let app = Work::ungated().app(layer.clone());
 
     assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
@@ -249,9 +245,9 @@ async fn a_failed_save_is_repeated_only_if_it_cannot_end_the_attempt_of_a_retry(
     for (safety, policy, is_repeated) in [
         (Guarded, Refuse, true),
         (Plain, Refuse, true),
-        (Guarded, PassToHandler, true),
-        (Plain, PassToHandler, false),
-        (Guarded, Rerun, false),
+        (Guarded, RerunAtOnce, true),
+        (Plain, RerunAtOnce, false),
+        (Guarded, SafeToRepeat, false),
     ] {
         let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
         let layer = layer(&store, safety, policy);
@@ -294,9 +290,9 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
     ] {
         let store = Arc::new(TestStore::default());
         let work = Work::default();
-        let app = work.app(layer(&store, Plain, Rerun));
+        let app = work.app(layer(&store, Plain, SafeToRepeat));
         let other = post(async move || (status, [("grpc-status", grpc)], "other"));
-        let other = Router::new().route("/", other).layer(layer(&store, Plain, Rerun));
+        let other = Router::new().route("/", other).layer(layer(&store, Plain, SafeToRepeat));
 
         let overtakes = async {
             work.gate.entered().await;
@@ -341,7 +337,7 @@ async fn a_key_does_not_stay_locked_for_the_removal_of_an_attempt_that_the_datab
 async fn a_database_that_refuses_an_attempt_still_returns_the_response_of_a_duplicate() {
     use http::HeaderMap;
     use sqlx::sqlite::SqlitePoolOptions;
-    use tower_redlock::idempotency::{Attempt, Begun, Entry, Fingerprint, Record, SqlRecords};
+    use tower_redlock::records::{Attempt, Begun, Entry, Fingerprint, Record, SqlRecords};
 
     let pool = SqlitePoolOptions::new().max_connections(1).acquire_timeout(redlock_tests::HANG);
     let pool = pool.connect("sqlite::memory:").await.unwrap();
@@ -365,7 +361,7 @@ async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() 
     let store = Arc::new(TestStore::default());
     let layer =
         IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
-    let layer = layer.on_unfinished(Rerun);
+    let layer = layer.with_policy(SafeToRepeat);
     let inside = Arc::clone(&store);
     // The transaction of the first request is committed while its retry runs.
     let withdraw = async move || {

@@ -13,11 +13,11 @@ use redlock_core::config::Safety;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, eventually};
 use tower_redlock::RedlockLayer;
-use tower_redlock::idempotency::{
-    EXPIRES_IN, IdempotencyLayer, PendingRecord, Unfinished, WriteResult,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord};
+use tower_redlock::records::WriteResult;
 
 use super::interruptible;
+use crate::policy::{Policy, WithPolicy};
 use crate::support::{Gate, problem, text};
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
@@ -201,7 +201,7 @@ async fn without_fencing_tokens_the_retry_of_a_request_that_had_one_is_refused()
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
         IdempotencyLayer::new(redlock, Arc::clone(&store))
             .shared_between_callers()
-            .on_unfinished(Unfinished::PassToHandler)
+            .rerun_after(Duration::ZERO)
     };
     let unfinished =
         any(async |record: PendingRecord| record.leave_unfinished(StatusCode::OK.into_response()));
@@ -225,16 +225,16 @@ async fn interrupt(work: &Work, app: &Router) {
 #[tokio::test]
 async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
     for (policy, status, times) in [
-        (Unfinished::default(), 409, 0),
-        (Unfinished::Refuse, 409, 0),
-        (Unfinished::PassToHandler, 201, 1),
-        (Unfinished::Rerun, 201, 1),
+        (Policy::Refuse, 409, 0),
+        (Policy::Refuse, 409, 0),
+        (Policy::RerunAtOnce, 201, 1),
+        (Policy::SafeToRepeat, 201, 1),
     ] {
         for safety in [Safety::Guarded, Safety::Plain] {
             let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
             let layer = IdempotencyLayer::new(redlock, Store::default())
                 .shared_between_callers()
-                .on_unfinished(policy);
+                .with_policy(policy);
             let work = Work::default();
             let app = work.app(interruptible(layer));
 
@@ -265,7 +265,7 @@ async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() 
         }
         record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response())
     };
-    let layer = interruptible(once(&Store::default())).on_unfinished(Unfinished::PassToHandler);
+    let layer = interruptible(once(&Store::default())).rerun_after(Duration::ZERO);
     let app = Router::new().route("/", any(handler)).layer(layer);
     let work = Work { gate, ..Work::default() };
 
@@ -316,14 +316,14 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
 #[tokio::test]
 async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_to_the_handler() {
     for (policy, first, retry) in
-        [(Unfinished::Refuse, "new", "409"), (Unfinished::PassToHandler, "new", "repeated")]
+        [(Policy::Refuse, "new", "409"), (Policy::RerunAtOnce, "new", "repeated")]
     {
         let handler = async |record: PendingRecord| {
             let earlier = record.unfinished_since();
             let attempt = if earlier.is_some() { "repeated" } else { "new" };
             record.leave_unfinished((StatusCode::GATEWAY_TIMEOUT, attempt).into_response())
         };
-        let layer = once(&Store::default()).on_unfinished(policy);
+        let layer = once(&Store::default()).with_policy(policy);
         let recovery = layer.recovery();
         let app = Router::new().route("/", any(handler)).layer(layer);
 

@@ -10,8 +10,9 @@ use http::StatusCode;
 use redlock_core::config::Safety;
 use redlock_core::{Config, Redlock};
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordStore};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::layer::Disconnect;
+use tower_redlock::records::{MemoryRecords, RecordStore};
 
 use crate::support::Gate;
 use crate::test_store::TestStore;
@@ -21,7 +22,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a layer whose requests run in the task of the test, so that the test decides when other
 /// tasks run.
-fn inline<T: RecordStore>(safety: Safety, store: T) -> IdempotencyLayer<T> {
+fn inline<T: RecordStore>(safety: Safety, store: T) -> IdempotencyLayer {
     let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
     let layer = IdempotencyLayer::new(redlock, store).shared_between_callers();
     layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap()

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tower::{Layer, ServiceExt};
 use tower_redlock::RedlockLayer;
 use tower_redlock::client::{RetryLayer, Tries};
-use tower_redlock::idempotency::{PendingRecord, Unfinished};
+use tower_redlock::idempotency::PendingRecord;
 
 use crate::callers::default_callers::interrupt;
 use crate::support::problem;
@@ -67,7 +67,7 @@ async fn a_payment_that_nothing_records_is_not_sent_again_after_its_lock_was_los
 
 #[tokio::test(start_paused = true)]
 async fn a_recorded_payment_is_finished_by_its_retry_after_its_lock_was_lost() {
-    let layer = || once(&Store::default()).on_unfinished(Unfinished::PassToHandler);
+    let layer = || once(&Store::default()).rerun_after(Duration::ZERO);
     let own_lock = post(charge_unless_charged).layer(layer().finish_within(LIMIT).unwrap());
     let inner_lock = post(charge_unless_charged).layer((layer(), account_lock()));
 

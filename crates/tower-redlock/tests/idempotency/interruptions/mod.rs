@@ -19,14 +19,14 @@ mod slow_removals;
 use axum::response::Response;
 use http::StatusCode;
 use redlock_tests::HANG;
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::layer::Disconnect;
 
 use crate::support::problem;
 
 /// A layer that drops the handler when the client disconnects. A retry waits until the lock is
 /// released.
-fn interruptible<T: RecordStore>(layer: IdempotencyLayer<T>) -> IdempotencyLayer<T> {
+fn interruptible(layer: IdempotencyLayer) -> IdempotencyLayer {
     layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(HANG))).unwrap()
 }
 

@@ -13,19 +13,20 @@ use parking_lot::Mutex;
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, IdempotencyLayer, MemoryRecords, PendingRecord, RecordId,
-    RecordStore, Unfinished, WriteResult,
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::{
+    Attempt, Existing, Fingerprint, MemoryRecords, RecordId, RecordStore, WriteResult,
 };
 
 use crate::callers::default_callers::earlier_with_token;
+use crate::policy::{Policy, WithPolicy};
 use crate::support::text;
 use crate::test_store::TestStore;
 use crate::{Store, keyed, once, send};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-async fn interrupted(layer: &IdempotencyLayer<Store>, keys: &[&str]) -> Router {
+async fn interrupted(layer: &IdempotencyLayer, keys: &[&str]) -> Router {
     let lost = async |record: PendingRecord| {
         record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response())
     };
@@ -221,7 +222,7 @@ fn now() -> u64 {
 }
 
 /// Runs one pass with a `min_age` of 15 minutes, which aborts each request.
-async fn abort_all(layer: &IdempotencyLayer<Store>) -> Vec<WriteResult> {
+async fn abort_all(layer: &IdempotencyLayer) -> Vec<WriteResult> {
     let results = Mutex::new(Vec::new());
     let task = layer.recovery().run(15 * MINUTE, |recovery, id| {
         let results = &results;
@@ -238,7 +239,7 @@ async fn abort_all(layer: &IdempotencyLayer<Store>) -> Vec<WriteResult> {
 #[tokio::test(start_paused = true)]
 async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() {
     let store = Store::default();
-    let layer = once(&store).on_unfinished(Unfinished::PassToHandler).keep_for(Duration::MAX);
+    let layer = once(&store).rerun_after(Duration::ZERO).keep_for(Duration::MAX);
     let app = interrupted(&layer, &["a"]).await;
     let (id, attempt) = store.unfinished(1).await.unwrap()[0];
     let an_hour_later = async || {
@@ -252,7 +253,7 @@ async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() 
     an_hour_later().await;
     assert_eq!(send(&app, keyed("a"), "").await.status(), 504);
     assert_eq!(abort_all(&layer).await, [WriteResult::Superseded]);
-    let refusing = layer.clone().on_unfinished(Unfinished::Refuse);
+    let refusing = layer.clone().rerun_after(Duration::MAX);
     assert_eq!(abort_all(&refusing).await, [WriteResult::Superseded]);
     assert_eq!(store.unfinished(9).await.unwrap().len(), 1);
 
@@ -268,21 +269,21 @@ async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
     let ever = Duration::MAX;
 
     for (policy, keep_for, expires_at, expected) in [
-        (Unfinished::PassToHandler, usual, now() - HOUR + MONTH, WriteResult::Stored),
-        (Unfinished::PassToHandler, usual, now() - 60 + MONTH, WriteResult::Superseded),
-        (Unfinished::PassToHandler, ever, u64::MAX, WriteResult::Superseded),
-        (Unfinished::Refuse, usual, now() - HOUR + MONTH, WriteResult::Stored),
-        (Unfinished::Refuse, ever, u64::MAX, WriteResult::Stored),
+        (Policy::RerunAtOnce, usual, now() - HOUR + MONTH, WriteResult::Stored),
+        (Policy::RerunAtOnce, usual, now() - 60 + MONTH, WriteResult::Superseded),
+        (Policy::RerunAtOnce, ever, u64::MAX, WriteResult::Superseded),
+        (Policy::Refuse, usual, now() - HOUR + MONTH, WriteResult::Stored),
+        (Policy::Refuse, ever, u64::MAX, WriteResult::Stored),
         // A layer with other settings has stored these.
-        (Unfinished::Refuse, usual, now() - 60 + MONTH, WriteResult::Superseded),
-        (Unfinished::Refuse, usual, u64::MAX, WriteResult::Superseded),
+        (Policy::Refuse, usual, now() - 60 + MONTH, WriteResult::Superseded),
+        (Policy::Refuse, usual, u64::MAX, WriteResult::Superseded),
     ] {
         let store = Store::default();
         let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), now() - HOUR, expires_at);
 
         store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
         assert_eq!(
-            abort_all(&once(&store).on_unfinished(policy).keep_for(keep_for)).await,
+            abort_all(&once(&store).with_policy(policy).keep_for(keep_for)).await,
             [expected],
             "{policy:?}"
         );

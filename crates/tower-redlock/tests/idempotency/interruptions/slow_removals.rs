@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use crate::policy::Policy::{Refuse, RerunAtOnce};
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::post;
@@ -12,12 +13,13 @@ use redlock_core::config::Safety;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::{Instant, sleep};
-use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse};
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, RecordStore, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::RecordStore;
 use tower_redlock::{LockScope, Rejection};
 use tracing::Level;
 
 use crate::callers::default_callers::interrupt;
+use crate::policy::{Policy, WithPolicy};
 use crate::test_store::TestStore;
 use crate::{Work, keyed, send};
 
@@ -31,16 +33,16 @@ const STORE_WAIT: Duration = Duration::from_secs(5);
 struct Shop {
     redlock: Redlock,
     store: Arc<TestStore>,
-    layer: IdempotencyLayer<Arc<TestStore>>,
+    layer: IdempotencyLayer,
 }
 
 impl Shop {
-    fn new(abort_delay: Duration, policy: Unfinished) -> Self {
+    fn new(abort_delay: Duration, policy: Policy) -> Self {
         let redlock = Redlock::new(Config::memory().safety(Safety::Plain).build().unwrap());
         let store = Arc::new(TestStore { abort_delay, ..TestStore::default() });
         let layer =
             IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
-        let layer = layer.shared_between_callers().on_unfinished(policy);
+        let layer = layer.shared_between_callers().with_policy(policy);
         Self { redlock, store, layer }
     }
 
@@ -122,7 +124,7 @@ async fn a_removal_without_an_answer_is_logged_and_given_up_after_30_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removal_ends_with_its_response_if_a_retry_may_replace_the_attempt() {
-    let shop = Shop::new(20 * SECOND, PassToHandler);
+    let shop = Shop::new(20 * SECOND, RerunAtOnce);
 
     shop.discard().await;
     interrupt(&Work::ungated().app(shop.layer.clone()), keyed("k")).await;
@@ -144,7 +146,7 @@ async fn a_removal_ends_with_its_response_if_the_store_has_not_confirmed_the_att
 
 #[tokio::test(start_paused = true)]
 async fn the_attempt_of_an_interrupted_request_is_not_removed() {
-    let shop = Shop::new(Duration::ZERO, PassToHandler);
+    let shop = Shop::new(Duration::ZERO, RerunAtOnce);
     interrupt(&Work::ungated().app(shop.layer.clone()), keyed("k")).await;
     sleep(SECOND).await;
 

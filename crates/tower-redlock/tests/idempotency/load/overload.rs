@@ -25,9 +25,10 @@ use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::RedlockLayer;
 use tower_redlock::client::RetryLayer;
-use tower_redlock::idempotency::{
-    Admission, Attempt, Begun, Entry, Existing, IdempotencyLayer, MemoryRecords, Record, RecordId,
-    RecordStore, WriteResult,
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{
+    Admission, Attempt, Begun, Entry, Existing, MemoryRecords, Record, RecordId, RecordStore,
+    WriteResult,
 };
 use tracing::Level;
 
@@ -80,7 +81,7 @@ struct Handled(Arc<Mutex<HashSet<RecordId>>>);
 
 impl Handled {
     /// Returns a service whose handler answers with a 409 if it runs twice for one payment.
-    fn app(&self, layer: IdempotencyLayer<impl RecordStore>) -> Router {
+    fn app(&self, layer: IdempotencyLayer) -> Router {
         let handled = self.clone();
         let pay = async move |Extension(id): Extension<RecordId>| {
             let is_first = handled.0.lock().insert(id);
@@ -161,7 +162,7 @@ impl RecordStore for Pool {
     }
 }
 
-fn once<T: RecordStore>(store: T) -> IdempotencyLayer<T> {
+fn once<T: RecordStore>(store: T) -> IdempotencyLayer {
     IdempotencyLayer::new(Redlock::in_memory(), store).caller(|_: &Parts| "shop")
 }
 
@@ -378,7 +379,7 @@ impl<T: RecordStore> RecordStore for Counted<T> {
 #[cfg(all(feature = "bb8-redis", feature = "sqlite"))]
 #[tokio::test]
 async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
-    use tower_redlock::idempotency::{Persistence, RedisRecords, SqlRecords};
+    use tower_redlock::records::{Persistence, RedisRecords, SqlRecords};
 
     const BURST: usize = 1000;
 
@@ -449,7 +450,7 @@ async fn permits_inside_of_the_layer_refuse_requests_without_interrupting_them()
 async fn connections_that_a_firewall_has_forgotten_cost_one_attempt() {
     use redlock_tests::{Postgres, Proxy, eventually};
     use sqlx::postgres::PgPoolOptions;
-    use tower_redlock::idempotency::SqlRecords;
+    use tower_redlock::records::SqlRecords;
 
     let server = Postgres::start();
     let firewall = Proxy::in_front_of_postgres(&server).await;

@@ -13,7 +13,8 @@ use redlock_core::Redlock;
 use redlock_tests::own_process;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordStore};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::{MemoryRecords, RecordStore};
 
 use crate::test_store::TestStore;
 use crate::{is_replayed, keyed, send};
@@ -21,7 +22,7 @@ use crate::{is_replayed, keyed, send};
 /// A service whose store accepts attempts, and fails to end them.
 struct Outage {
     store: Arc<TestStore>,
-    layer: IdempotencyLayer<Arc<TestStore>>,
+    layer: IdempotencyLayer,
     app: Router,
 }
 

@@ -28,11 +28,11 @@ const DAY: Duration = Duration::from_hours(24);
 /// The default TTL of a lock.
 const TTL: Duration = Duration::from_secs(10);
 
-fn invoices<S: RecordStore>(redlock: &Redlock, store: &Arc<S>) -> Once<Arc<S>> {
+fn invoices<S: RecordStore>(redlock: &Redlock, store: &Arc<S>) -> Once {
     Once::new("invoices", redlock.clone(), Arc::clone(store), DAY)
 }
 
-fn in_memory() -> (Once<Store>, Store) {
+fn in_memory() -> (Once, Store) {
     let store = Store::default();
     (invoices(&Redlock::in_memory(), &store), store)
 }

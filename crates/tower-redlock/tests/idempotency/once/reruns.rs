@@ -16,7 +16,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 /// The time until a charge appears in the provider's search.
 const LAG: Duration = Duration::from_mins(15);
 
-fn rerunning(store: &Store) -> Once<Store> {
+fn rerunning(store: &Store) -> Once {
     invoices(&Redlock::in_memory(), store).rerun_after(LAG)
 }
 

@@ -31,7 +31,7 @@ async fn check_states(store: impl RecordStore) {
     }
 }
 
-async fn check_finished(once: &Once<impl RecordStore>, safety: Safety) {
+async fn check_finished(once: &Once, safety: Safety) {
     let first = once.run("finished", (), async |cx| {
         assert!(!cx.is_rerun());
         assert_eq!(cx.lease().fencing_token().is_some(), safety == Safety::Guarded);
@@ -45,7 +45,7 @@ async fn check_finished(once: &Once<impl RecordStore>, safety: Safety) {
     assert_eq!(first.len(), 32);
 }
 
-async fn check_in_progress(once: &Once<impl RecordStore>) {
+async fn check_in_progress(once: &Once) {
     let provider = Provider::default();
     let impatient = once.clone().wait(Duration::ZERO);
     let duplicates = async {
@@ -68,7 +68,7 @@ async fn check_in_progress(once: &Once<impl RecordStore>) {
     assert!(refused.retry_after().is_some());
 }
 
-async fn check_not_done(once: &Once<impl RecordStore>) {
+async fn check_not_done(once: &Once) {
     let failed =
         once.run::<bool, _>("not done", (), async |_| Err(not_done("the database is down")));
     let failed = failed.await.unwrap_err();
@@ -81,7 +81,7 @@ async fn check_not_done(once: &Once<impl RecordStore>) {
     assert!(!is_rerun);
 }
 
-async fn check_interrupted(once: &Once<impl RecordStore>, store: &impl RecordStore, label: &str) {
+async fn check_interrupted(once: &Once, store: &impl RecordStore, label: &str) {
     let provider = Provider::default();
     let failed = once.run("interrupted", (), |_| provider.charge_and_fail()).await.unwrap_err();
     let (id, stored) = attempt(store).await;

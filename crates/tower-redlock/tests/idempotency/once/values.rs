@@ -16,7 +16,7 @@ use tower_redlock::once::{Error, ErrorKind, Once};
 use super::{Provider, in_memory, invoices, kind};
 use crate::Store;
 
-async fn replay<T: Serialize + DeserializeOwned>(once: &Once<Store>, key: u8) -> Result<T, Error> {
+async fn replay<T: Serialize + DeserializeOwned>(once: &Once, key: u8) -> Result<T, Error> {
     once.run(key, (), async |_| panic!("a second run")).await
 }
 
@@ -31,7 +31,7 @@ where
 }
 
 /// Returns the interrupted run with the key 1, under its lock.
-async fn interrupted() -> (Once<Store>, LockedAttempt<Store>) {
+async fn interrupted() -> (Once, LockedAttempt) {
     let redlock = Redlock::in_memory();
     let store = Store::default();
     let invoices = invoices(&redlock, &store);

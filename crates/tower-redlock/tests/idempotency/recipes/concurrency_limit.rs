@@ -26,7 +26,7 @@ use crate::{Store, Work, once, send};
 const PLACES: usize = 10;
 const PAYMENTS: usize = 16;
 
-type Once = IdempotencyLayer<Store>;
+type Once = IdempotencyLayer;
 type Order = fn(Once, RedlockLayer) -> MethodRouter<Work>;
 
 async fn withdraw(State(work): State<Work>, request: Request) -> Response {

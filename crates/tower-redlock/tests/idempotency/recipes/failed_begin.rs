@@ -8,9 +8,11 @@ use http::{StatusCode, request::Builder};
 use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use tower_redlock::RedlockLayer;
-use tower_redlock::idempotency::{PendingRecord, RecordStore, Unfinished};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::RecordStore;
 
 use super::{MINUTE, status_of};
+use crate::policy::{Policy, WithPolicy};
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
 // The recipe begins.
@@ -43,14 +45,14 @@ async fn in_transaction(request: Request, next: Next) -> Response {
     }
 }
 
-fn app(work: &Work, store: &Store, policy: Unfinished) -> Router {
+fn app(work: &Work, store: &Store, policy: Policy) -> Router {
     let work = work.clone();
     let lock = RedlockLayer::scope_only(Redlock::in_memory()).finish_within(MINUTE).unwrap();
     Router::new()
         .route("/", post(move |request: Request| work.handle(request)))
         .route_layer(from_fn(in_transaction))
         .route_layer(lock)
-        .route_layer(once(store).shared_between_callers().on_unfinished(policy).optional())
+        .route_layer(once(store).shared_between_callers().with_policy(policy).optional())
 }
 
 fn failing(step: &str) -> Builder {
@@ -69,7 +71,7 @@ fn the_guide_has_the_failed_begin_that_is_tested() {
 async fn the_retry_after_a_failed_begin_is_handled_if_the_error_was_discarded_or_under_pass_to_handler()
  {
     for (policy, failed) in
-        [(Unfinished::Refuse, 409), (Unfinished::PassToHandler, 201), (Unfinished::Rerun, 503)]
+        [(Policy::Refuse, 409), (Policy::RerunAtOnce, 201), (Policy::SafeToRepeat, 503)]
     {
         for (step, status) in [("begin", 201), ("begin, without discard", failed)] {
             let work = Work::ungated();
@@ -88,7 +90,7 @@ async fn the_retry_after_a_failed_begin_is_handled_if_the_error_was_discarded_or
 
 #[tokio::test(start_paused = true)]
 async fn a_request_without_a_record_gets_the_error_of_its_failed_begin() {
-    let app = app(&Work::ungated(), &Store::default(), Unfinished::Refuse);
+    let app = app(&Work::ungated(), &Store::default(), Policy::Refuse);
 
     let response = send(&app, Request::post("/").header("fault", "begin"), "").await;
 
@@ -98,7 +100,7 @@ async fn a_request_without_a_record_gets_the_error_of_its_failed_begin() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_begin_keeps_the_attempt_of_an_interrupted_request() {
     let store = Store::default();
-    let app = app(&Work::ungated(), &store, Unfinished::PassToHandler);
+    let app = app(&Work::ungated(), &store, Policy::RerunAtOnce);
     let panicking = keyed("a").header("answer", 666);
     assert_eq!(status_of(&app, panicking, "").await, None);
     tokio::time::sleep(MINUTE).await;
@@ -113,7 +115,7 @@ async fn a_failed_begin_keeps_the_attempt_of_an_interrupted_request() {
 async fn the_retry_after_a_failed_commit_repeats_the_work_only_if_the_error_was_discarded() {
     for (step, runs) in [("commit", 1), ("commit, with discard", 2)] {
         let work = Work::ungated();
-        let app = app(&work, &Store::default(), Unfinished::Refuse);
+        let app = app(&work, &Store::default(), Policy::Refuse);
 
         assert_eq!(send(&app, failing(step), "").await.status(), 503);
         send(&app, keyed("a"), "").await;

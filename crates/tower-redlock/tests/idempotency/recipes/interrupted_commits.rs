@@ -10,7 +10,8 @@ use redlock_tests::{Fleet, HANG, Proxy, clean_command, eventually, guarded_confi
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, query};
 use tokio::process::Command;
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
 
 use super::checked_writes::Bank;
 use crate::support::send;
@@ -37,7 +38,7 @@ fn redlock(locks: &str) -> Redlock {
     Redlock::new(guarded_config([locks]).server_deadline(HANG).build().unwrap())
 }
 
-fn once(locks: &str, pool: PgPool) -> IdempotencyLayer<SqlRecords> {
+fn once(locks: &str, pool: PgPool) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock(locks), SqlRecords::from_pool(pool)).shared_between_callers()
 }
 
@@ -73,7 +74,7 @@ async fn fail_commit(bank: &Bank) {
 }
 
 /// Settles the one unfinished request.
-async fn settle(once: &IdempotencyLayer<SqlRecords>, is_done: bool) {
+async fn settle(once: &IdempotencyLayer, is_done: bool) {
     let recovery = once.recovery();
     let listed = eventually(HANG, "the list", async || recovery.unfinished(2).await).await;
     let [(id, _)] = listed[..] else { panic!("{listed:?}") };

@@ -14,7 +14,8 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, Postgres, assert_printed, eventually};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgConnection, PgPool, query, query_as, query_scalar, raw_sql};
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::SqlRecords;
 
 use crate::support::{Gate, text};
 use crate::{is_replayed, keyed, send};
@@ -164,7 +165,7 @@ async fn flash_after_replay(mut response: Response) -> Response {
 /// What all versions of the service share.
 struct Shop {
     state: AppState,
-    once: IdempotencyLayer<SqlRecords>,
+    once: IdempotencyLayer,
     _database: Postgres,
 }
 

@@ -18,7 +18,8 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{LONG_TTL, RedisServer, assert_printed};
 use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
-use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RedisRecords, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Persistence, RedisRecords};
 use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Gate, text};
@@ -31,12 +32,12 @@ const CREATED: &str = "message 1";
 #[derive(Clone)]
 struct Caller(String);
 
-fn only_successes(redlock: &Redlock, records: RedisRecords) -> IdempotencyLayer<RedisRecords> {
+fn only_successes(redlock: &Redlock, records: RedisRecords) -> IdempotencyLayer {
     // The recipe begins.
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone()))
         .record_if(|response| response.status.as_u16() < 400) // a redirect can follow work too
-        .on_unfinished(Unfinished::Rerun); // never on a route that charges
+        .safe_to_repeat(); // never on a route that charges
     // The recipe ends.
     once
 }
@@ -144,7 +145,7 @@ impl Service {
         Self { server, redlock: new_locks(), own, messages: Messages::default() }
     }
 
-    async fn once(&self) -> IdempotencyLayer<RedisRecords> {
+    async fn once(&self) -> IdempotencyLayer {
         let records =
             RedisRecords::connect(&self.server.url(), Persistence::NotRequired).await.unwrap();
         only_successes(&self.redlock, records)

@@ -11,10 +11,9 @@ use redlock_core::{LockError, Redlock};
 use redlock_tests::{HANG, RedisServer, assert_printed, eventually, guarded_config, provision};
 use tokio::time::sleep;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{
-    IdempotencyLayer, MemoryRecords, Persistence, RecordStore, RedisRecords,
-};
+use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::key;
+use tower_redlock::records::{MemoryRecords, Persistence, RecordStore, RedisRecords};
 
 use super::{MINUTE, faulty, status_of};
 

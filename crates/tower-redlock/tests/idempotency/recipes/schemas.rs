@@ -3,7 +3,8 @@
 use redlock_tests::{Fleet, HANG, Postgres, eventually};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, raw_sql};
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
 
 use crate::support::{redlock_on, text};
 use crate::{Work, keyed, send};

@@ -7,7 +7,8 @@ use futures_util::{StreamExt, stream};
 use redlock_tests::{Fleet, HANG, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::{net::TcpStream, time::timeout};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 use crate::support::{Gate, redlock_on, serve};
 use crate::{keyed, send};

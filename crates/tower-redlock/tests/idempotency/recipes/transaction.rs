@@ -12,7 +12,8 @@ use redlock_core::{LockError, Redlock};
 use redlock_tests::{Fleet, HANG, Log, assert_printed, own_process};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Connection, SqliteConnection, SqlitePool};
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::records::SqlRecords;
 use tracing::Level;
 
 use super::status_of;
@@ -96,12 +97,10 @@ fn the_guide_has_the_transaction_that_is_tested() {
     assert_printed(guide, include_str!("transaction.rs"));
 }
 
-fn with_printed_settings(
-    once: IdempotencyLayer<SqlRecords>,
-) -> Result<IdempotencyLayer<SqlRecords>, LockError> {
+fn with_printed_settings(once: IdempotencyLayer) -> Result<IdempotencyLayer, LockError> {
     // The recipe begins.
     let once = once
-        .on_unfinished(Unfinished::Rerun) // a request without a stored response has done no work
+        .safe_to_repeat() // a request without a stored response has done no work
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     // The recipe ends.
     Ok(once)

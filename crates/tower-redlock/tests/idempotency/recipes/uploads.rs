@@ -14,12 +14,12 @@ use tower_redlock::idempotency::IdempotencyLayer;
 use super::status_of;
 use crate::{Store, keyed};
 
-fn once() -> IdempotencyLayer<Store> {
+fn once() -> IdempotencyLayer {
     crate::once(&Store::default()).shared_between_callers()
 }
 
 #[rustfmt::skip]
-fn for_uploads(once: IdempotencyLayer<Store>) -> IdempotencyLayer<Store> {
+fn for_uploads(once: IdempotencyLayer) -> IdempotencyLayer {
     // The recipe begins.
     let once = once
         .max_request_body(20 << 20) // 20 MiB

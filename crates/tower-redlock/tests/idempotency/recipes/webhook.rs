@@ -15,10 +15,9 @@ use redlock_core::{Key, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, Log, assert_printed, eventually, own_process};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, MemoryRecords, PendingRecord, RecordStore,
-};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, PendingRecord};
 use tower_redlock::layer::OnUnavailable;
+use tower_redlock::records::{MemoryRecords, RecordStore};
 use tower_redlock::{LockResource, Locked};
 
 use super::{MINUTE, faulty, status_of};

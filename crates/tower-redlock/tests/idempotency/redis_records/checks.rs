@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use axum::Router;
 use redlock_tests::{HANG, Optional, Proxy, RedisServer, eventually, needs};
-use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords, Unfinished};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key, layer, now, pay, skip};
 use crate::Work;
+use crate::policy::{Policy, WithPolicy};
 
-const POLICIES: [Unfinished; 3] =
-    [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
+const POLICIES: [Policy; 3] = [Policy::Refuse, Policy::RerunAtOnce, Policy::SafeToRepeat];
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a service that has just handled a new request, and the key of that request.
-async fn accepted(url: &str, policy: Unfinished, work: &Work) -> (Router, String) {
+async fn accepted(url: &str, policy: Policy, work: &Work) -> (Router, String) {
     let records = RedisRecords::connect(url, Persistence::NotRequired).await.unwrap();
-    let app = work.app(layer(&records).on_unfinished(policy));
+    let app = work.app(layer(&records).with_policy(policy));
     let key = fastrand::u64(..).to_string();
     assert_eq!(pay(&app, &key).await, (201, false));
     (app, key)
@@ -27,7 +27,7 @@ async fn accepted(url: &str, policy: Unfinished, work: &Work) -> (Router, String
 #[tokio::test]
 async fn a_busy_store_runs_no_info_for_a_new_request_and_no_script_for_a_replay() {
     let server = RedisServer::start().await;
-    let (app, _) = accepted(&server.url(), Unfinished::Refuse, &Work::ungated()).await;
+    let (app, _) = accepted(&server.url(), Policy::Refuse, &Work::ungated()).await;
     // Any request may be the one whose check is due.
     eventually(HANG, "a request with two scripts", async || {
         let key = fastrand::u64(..).to_string();
@@ -56,7 +56,7 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
         let work = Work::ungated();
         let records =
             RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
-        let app = work.app(layer(&records).on_unfinished(policy));
+        let app = work.app(layer(&records).with_policy(policy));
 
         assert!(records.find(&id(1)).await.unwrap().is_none());
 

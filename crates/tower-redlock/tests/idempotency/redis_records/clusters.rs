@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Optional, RedisCluster, eventually, needs, provision};
-use tower_redlock::idempotency::{
-    Existing, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
-};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Existing, Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key, layer, pay, pool, refusal};
 use crate::Work;

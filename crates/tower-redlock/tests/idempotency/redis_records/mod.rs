@@ -27,12 +27,14 @@ use redlock_tests::{
     Fleet, HANG, LONG_TTL, Log, Monitor, Optional, Proxy, RedisServer, crowd_out_locks, eventually,
     guarded_config, needs, own_process,
 };
-use tower_redlock::idempotency::{
-    Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Persistence, Record,
-    RecordId, RecordStore, RedisRecords, Unfinished, WriteResult,
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
+use tower_redlock::records::{
+    Attempt, Entry, Existing, Fingerprint, Persistence, Record, RecordId, RecordStore,
+    RedisRecords, WriteResult,
 };
 use tracing::Level;
 
+use crate::policy::{Policy, WithPolicy};
 use crate::stores::check_store;
 use crate::{Work, is_replayed, keyed, send};
 
@@ -46,7 +48,7 @@ async fn records(server: &RedisServer) -> RedisRecords {
     RedisRecords::new(pool(&server.url()), Persistence::NotRequired).await.unwrap()
 }
 
-fn layer(records: &RedisRecords) -> IdempotencyLayer<RedisRecords> {
+fn layer(records: &RedisRecords) -> IdempotencyLayer {
     IdempotencyLayer::new(Redlock::in_memory(), records.clone()).shared_between_callers()
 }
 
@@ -426,7 +428,7 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
 }
 
 /// The duplicate is not handled in the default mode, nor with `REDLOCK_CHECKS_EVICTION=warn` under
-/// `Unfinished::Refuse`.
+/// `Policy::Refuse`.
 #[tokio::test]
 async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_the_lock() {
     for (safety, check, duplicate) in [
@@ -517,11 +519,11 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
 
 #[tokio::test]
 async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_ones() {
-    for policy in [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun] {
+    for policy in [Policy::Refuse, Policy::RerunAtOnce, Policy::SafeToRepeat] {
         let server = RedisServer::start().await;
         let records = records(&server).await;
         let work = Work::default();
-        let layer = layer(&records).on_unfinished(policy);
+        let layer = layer(&records).with_policy(policy);
         let app = work.app(layer.clone());
 
         begin(&records, 1, attempt(1, u64::MAX)).await;
@@ -558,7 +560,7 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
     let address = Proxy::in_front_of(&old).await;
     let records = RedisRecords::new(pool(&address.url()), Persistence::NotRequired).await.unwrap();
     let work = Work::ungated();
-    let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
+    let app = work.app(layer(&records).safe_to_repeat());
 
     assert_eq!(pay(&app, "early").await, (201, false));
 
@@ -587,7 +589,7 @@ async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
     let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
     let work = Work::default();
     // With this policy, the layer does not repeat a save.
-    let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
+    let app = work.app(layer(&records).safe_to_repeat());
 
     let running = start(&work, &app, "k").await;
     address.cut().await;

@@ -7,12 +7,13 @@ use redlock_core::Redlock;
 use redlock_tests::{
     HANG, Log, Optional, RedisServer, eventually, needs, own_process, plain_config,
 };
-use tower_redlock::idempotency::{Persistence, RedisRecords, Unfinished};
+use tower_redlock::records::{Persistence, RedisRecords};
 use tracing::Level;
 
 use super::vendors::{NO_INFO_IN_SCRIPTS, relay};
 use super::{layer, pay, pool, refusal, skip_a_minute};
 use crate::Work;
+use crate::policy::{Policy, WithPolicy};
 
 fn locks(url: &str) -> Redlock {
     Redlock::new(plain_config([url]).build().unwrap())
@@ -92,12 +93,12 @@ async fn a_server_that_was_down_at_the_start_is_checked_before_the_first_handler
 #[tokio::test]
 async fn a_server_that_stops_writing_its_file_only_replays_until_it_writes_it_again() {
     for changes in [&[][..], &[NO_INFO_IN_SCRIPTS]] {
-        for policy in [Unfinished::Refuse, Unfinished::Rerun] {
+        for policy in [Policy::Refuse, Policy::SafeToRepeat] {
             let server = RedisServer::options().config("appendonly", "yes").start().await;
             let (url, _relay) = relay(&server, changes).await;
             let records = RedisRecords::connect(&url, Persistence::Required).await.unwrap();
             let work = Work::ungated();
-            let app = work.app(layer(&records).on_unfinished(policy));
+            let app = work.app(layer(&records).with_policy(policy));
             assert_eq!(pay(&app, "early").await, (201, false));
 
             server.config_set("appendonly", "no").await;

@@ -5,7 +5,8 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Log, Optional, RedisCluster, RedisServer, guarded_config, needs, own_process, provision,
 };
-use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RecordStore, RedisRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::{attempt, begin, id, now, pay, records};

@@ -1,7 +1,7 @@
 //! What the store reads besides the record of a request: the server's role, and lists.
 
 use redlock_tests::RedisServer;
-use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key};
 

@@ -7,9 +7,8 @@ use http::request::Parts;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Optional, RedisServer, needs, plain_config};
-use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
-};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::records;
 use crate::{is_replayed, send};

@@ -11,7 +11,7 @@ use redlock_core::internals::resolve_by;
 use redlock_tests::{
     HANG, Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config,
 };
-use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::{attempt, begin, id, layer, pay, pool, records, skip};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlock_tests::{HANG, Proxy, RedisServer, eventually};
 use tempfile::NamedTempFile;
 use tokio::time::timeout;
-use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, pool, skip};
 

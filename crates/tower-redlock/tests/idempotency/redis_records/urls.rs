@@ -9,7 +9,8 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{
     HANG, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs, plain_config,
 };
-use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RecordStore, RedisRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::clusters::replicate;
 use super::{attempt, begin, id, pay, records};

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, pool, records, refusal, skip_a_minute};
 

@@ -16,11 +16,12 @@ use redlock_tests::HANG;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 use tower_redlock::LockScope;
-use tower_redlock::idempotency::{
-    Attempt, Begun, Entry, Existing, IdempotencyLayer, MemoryRecords, Record, RecordId,
-    RecordStore, Unfinished, WriteResult,
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{
+    Attempt, Begun, Entry, Existing, MemoryRecords, Record, RecordId, RecordStore, WriteResult,
 };
 
+use crate::policy::{Policy, WithPolicy};
 use crate::test_store::Expiring;
 use crate::{Work, is_replayed, keyed, send};
 
@@ -92,7 +93,7 @@ impl RecordStore for Distant {
     }
 }
 
-fn once(redlock: &Redlock, store: &Arc<Distant>) -> IdempotencyLayer<Arc<Distant>> {
+fn once(redlock: &Redlock, store: &Arc<Distant>) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock.clone(), Arc::clone(store)).caller(|_: &_| "ann")
 }
 
@@ -137,13 +138,13 @@ async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key()
 #[tokio::test(start_paused = true)]
 async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_ones() {
     for (policy, first_answer, status, runs) in [
-        (Unfinished::Refuse, 201, 201, 1),
-        (Unfinished::Refuse, 666, 409, 1),
-        (Unfinished::PassToHandler, 666, 201, 2),
+        (Policy::Refuse, 201, 201, 1),
+        (Policy::Refuse, 666, 409, 1),
+        (Policy::RerunAtOnce, 666, 201, 2),
     ] {
         let work = Work::ungated();
         let layer = once(&Redlock::in_memory(), &Arc::default());
-        let app = work.app(layer.on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap());
+        let app = work.app(layer.with_policy(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap());
 
         let first = keyed("k").header("answer", first_answer).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(first));

@@ -20,15 +20,15 @@ fn id_in_query(parts: &Parts, _: &Bytes) -> Option<String> {
     Some(id.to_owned())
 }
 
-fn by_header() -> IdempotencyLayer<Store> {
+fn by_header() -> IdempotencyLayer {
     once(&Store::default()).webhooks(EventId::header(ID))
 }
 
-fn by_query() -> IdempotencyLayer<Store> {
+fn by_query() -> IdempotencyLayer {
     by_header().key_from("the parameter `id`", id_in_query)
 }
 
-fn by_field() -> IdempotencyLayer<Store> {
+fn by_field() -> IdempotencyLayer {
     once(&Store::default()).webhooks(EventId::field("id"))
 }
 

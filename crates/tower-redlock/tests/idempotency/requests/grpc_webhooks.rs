@@ -40,14 +40,14 @@ fn response(place: Place, code: u16) -> Response {
     Response::new(Body::new(body))
 }
 
-fn webhooks() -> IdempotencyLayer<Store> {
+fn webhooks() -> IdempotencyLayer {
     once(&Store::default()).webhooks(EventId::header(HeaderName::from_static("idempotency-key")))
 }
 
 /// Delivers an event three times, and returns how often its handler has run. Each run but the first
 /// succeeds.
 async fn runs(
-    layer: IdempotencyLayer<Store>,
+    layer: IdempotencyLayer,
     first: impl Fn() -> Response + Clone + Send + Sync + 'static,
 ) -> usize {
     let runs = Arc::new(AtomicUsize::new(0));

@@ -9,7 +9,7 @@ use axum::routing::post;
 use http::request::Builder;
 use http::{HeaderName, StatusCode, header};
 use redlock_core::{Key, Redlock};
-use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer};
 use tower_redlock::{LockResource, LockScope, Locked, Rejection};
 
 use crate::support::{problem, text};
@@ -67,7 +67,7 @@ async fn a_request_whose_own_lock_is_refused_gets_an_error_and_can_be_retried() 
 
 /// Returns the status of a request that arrives while one with the key `k` and the body `5` runs.
 async fn status_beside_the_first(
-    layer: IdempotencyLayer<Store>,
+    layer: IdempotencyLayer,
     request: Builder,
     body: &'static str,
 ) -> StatusCode {
@@ -90,11 +90,11 @@ async fn status_beside_the_first(
 async fn a_duplicate_gets_a_status_below_400() {
     for (layer, body) in [
         (once(&Store::default()), "5"),
-        (once(&Store::default()).on_unfinished(Unfinished::Rerun), "5"),
+        (once(&Store::default()).safe_to_repeat(), "5"),
         (once(&Store::default()).on_rejection(Rejection::status), "5"),
         (once(&Store::default()).webhooks(event_id()), "another counter"),
         (upgraded(&Store::default()), "5"),
-        (upgraded(&Store::default()).on_unfinished(Unfinished::Rerun), "5"),
+        (upgraded(&Store::default()).safe_to_repeat(), "5"),
     ] {
         assert_eq!(status_beside_the_first(layer, keyed("k"), body).await, 202);
     }

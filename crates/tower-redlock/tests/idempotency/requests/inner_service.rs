@@ -14,7 +14,8 @@ use redlock_core::Redlock;
 use redlock_tests::HANG;
 use tokio::time::{Instant, sleep, sleep_until};
 use tower::{Layer, Service, ServiceExt};
-use tower_redlock::idempotency::{BufferedBody, EXPIRES_IN, IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{BufferedBody, EXPIRES_IN, IdempotencyLayer};
+use tower_redlock::records::MemoryRecords;
 
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};

@@ -8,7 +8,8 @@ use axum::routing::{any, get};
 use http::{Method, Request, StatusCode};
 use redlock_core::{Key, Redlock};
 use tower_redlock::LockScope;
-use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordId};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
+use tower_redlock::records::RecordId;
 
 use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, keyed, once, send};

@@ -8,20 +8,20 @@ use axum::routing::post;
 use http::request::Parts;
 use http::{HeaderName, Method, Request, StatusCode};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{EXPIRES_IN, EventId, HEADER, IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::{EXPIRES_IN, EventId, HEADER, IdempotencyLayer};
 use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
-type Setting = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
+type Setting = fn(IdempotencyLayer) -> IdempotencyLayer;
 
 const DAY: Duration = Duration::from_hours(24);
 
 const REPLACED_BY_WEBHOOKS: [(&str, Setting); 11] = [
     ("keep_for", |layer| layer.keep_for(Duration::MAX)),
     ("keep_for", |layer| layer.keep_for(DAY)),
-    ("on_unfinished", |layer| layer.on_unfinished(Unfinished::Refuse)),
-    ("on_unfinished", |layer| layer.on_unfinished(Unfinished::Rerun)),
+    ("on_unfinished", |layer| layer.rerun_after(Duration::MAX)),
+    ("on_unfinished", |layer| layer.safe_to_repeat()),
     ("record_if", |layer| layer.record_if(|_| true)),
     ("fingerprint", |layer| layer.fingerprint(|_, body| body.to_vec())),
     ("fingerprint_headers", |layer| layer.fingerprint_headers([HEADER])),
@@ -31,7 +31,7 @@ const REPLACED_BY_WEBHOOKS: [(&str, Setting); 11] = [
     ("in_progress", |layer| layer.in_progress(StatusCode::CONFLICT)),
 ];
 
-fn panic_of(build: impl FnOnce() -> IdempotencyLayer<Store>) -> Option<String> {
+fn panic_of(build: impl FnOnce() -> IdempotencyLayer) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(build)).err()?;
     Some(*panic.downcast().unwrap())
 }
@@ -64,7 +64,7 @@ async fn webhooks_accepts_earlier_settings_that_stay_as_they_are() {
         .wait(DAY)
         .max_request_body(10)
         .keep_for(30 * DAY)
-        .on_unfinished(Unfinished::PassToHandler)
+        .rerun_after(Duration::ZERO)
         .in_progress(StatusCode::SERVICE_UNAVAILABLE)
         .key_field("/id");
     let app = Work::ungated().app(layer.webhooks(EventId::field("id")));

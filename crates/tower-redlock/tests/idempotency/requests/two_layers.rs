@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use http::Method;
-use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, RecordStore, Unfinished};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer};
+use tower_redlock::records::RecordStore;
 
 use crate::callers::default_callers::interrupt;
 use crate::callers::stored::Earlier;
 use crate::support::problem;
 use crate::{Store, Work, is_replayed, keyed, once, send, upgraded};
 
-type Layer = IdempotencyLayer<Store>;
+type Layer = IdempotencyLayer;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -19,7 +20,7 @@ async fn a_second_layer_with_the_same_id_is_a_500_and_nothing_is_stored() {
     let others: [fn(Layer) -> Layer; 7] = [
         |_| once(&Store::default()),
         |layer| layer.keep_for(Duration::MAX),
-        |layer| layer.on_unfinished(Unfinished::Rerun).optional(),
+        |layer| layer.safe_to_repeat().optional(),
         |layer| layer.webhooks(EventId::header(HEADER)),
         |layer| layer.wait(MINUTE),
         |layer| layer.finish_within(MINUTE).unwrap(),
@@ -59,7 +60,7 @@ async fn the_layer_of_a_router_does_not_hide_the_records_of_a_layer_for_put() {
 async fn a_second_layer_does_not_erase_an_interrupted_request() {
     let work = Work::ungated();
     let store = Store::default();
-    let outer = once(&store).on_unfinished(Unfinished::PassToHandler).wait(MINUTE);
+    let outer = once(&store).rerun_after(Duration::ZERO).wait(MINUTE);
     interrupt(&work.app(outer.clone()), keyed("k")).await;
     let app = work.app(once(&Store::default())).layer(outer);
 
@@ -114,7 +115,7 @@ async fn two_clones_finish_a_request_that_began_without_a_caller() {
     let store = Store::default();
     Earlier::new("k").with("authorization", "Bearer ann").interrupt(&store).await;
     let request = || keyed("k").header("authorization", "Bearer ann");
-    let layer = upgraded(&store).on_unfinished(Unfinished::PassToHandler);
+    let layer = upgraded(&store).rerun_after(Duration::ZERO);
     let app = work.app(layer.clone()).layer(layer.optional());
 
     assert_eq!(send(&app, request(), "").await.status(), 201);

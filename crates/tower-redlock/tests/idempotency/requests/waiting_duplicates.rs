@@ -6,7 +6,8 @@ use axum::{Router, routing::post};
 use redlock_core::{Redlock, testing::Cluster};
 use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::LockScope;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
@@ -16,7 +17,7 @@ const WAIT: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(4);
 
 /// Sends a payment that takes this long, gives up on it, and returns the status of the retry.
-async fn retry_after_a_timeout(layer: IdempotencyLayer<Store>, payment: Duration) -> u16 {
+async fn retry_after_a_timeout(layer: IdempotencyLayer, payment: Duration) -> u16 {
     let work = Work::default();
     let app = work.app(layer);
     let client = async {

@@ -7,7 +7,7 @@ use http::{HeaderName, Request, StatusCode};
 use redlock_core::Redlock;
 use redlock_tests::{HANG, eventually};
 use tower::ServiceExt;
-use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer};
 use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::callers::default_callers::interrupt;
@@ -115,7 +115,7 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
 async fn shared_layers_with_and_without_the_call_find_the_events_of_each_other() {
     let work = Work::ungated();
     let layer = once(&Store::default());
-    let earlier = work.app(layer.clone().key_field("id").on_unfinished(Unfinished::Rerun));
+    let earlier = work.app(layer.clone().key_field("id").safe_to_repeat());
     let later = work.app(layer.webhooks(EventId::field("id")));
 
     for (first, second, event) in

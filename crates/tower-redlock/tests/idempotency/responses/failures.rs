@@ -18,7 +18,7 @@ use redlock_tests::{HANG, Log, eventually, own_process};
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::service::Routes;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 use tracing::Level;
 
@@ -28,7 +28,7 @@ use crate::{Store, Work, is_replayed, keyed, once, send};
 /// No lock has this much time left.
 const TOO_LONG: Duration = Duration::from_hours(1);
 
-async fn unfinished(layer: &IdempotencyLayer<Store>) -> usize {
+async fn unfinished(layer: &IdempotencyLayer) -> usize {
     layer.detached().finished().await;
     layer.recovery().unfinished(usize::MAX).await.unwrap().len()
 }
@@ -75,7 +75,7 @@ async fn the_retry_of_a_failure_reaches_a_handler_that_looks_its_work_up() {
         Some(_) => (StatusCode::CREATED, "found the charge"),
         None => (StatusCode::BAD_GATEWAY, "charged, and lost the answer"),
     };
-    let layer = once(&Store::default()).on_unfinished(Unfinished::PassToHandler);
+    let layer = once(&Store::default()).rerun_after(Duration::ZERO);
     let app = Router::new().route("/", post(pay)).layer(layer.clone());
 
     let failed = send(&app, keyed("k"), "").await;
@@ -134,7 +134,7 @@ async fn a_query_that_fails_before_begin_work_is_listed_and_its_retry_pays_once(
 
     for (case, route) in [("handler", in_handler), ("extractor", in_extractor)] {
         let shop = Shop::default();
-        let layer = once(&Store::default()).on_unfinished(Unfinished::PassToHandler);
+        let layer = once(&Store::default()).rerun_after(Duration::ZERO);
         let app = Router::new().route("/", route).layer(layer.clone()).with_state(shop.clone());
 
         let failed = send(&app, keyed("k"), "").await;
@@ -285,7 +285,7 @@ async fn an_unknown_method_that_fails_at_another_backend_stays_unfinished() {
 async fn each_failure_that_is_stored_has_a_warning_with_its_id() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let app = Work::ungated().app(once(&Store::default()).on_unfinished(Unfinished::Rerun));
+    let app = Work::ungated().app(once(&Store::default()).safe_to_repeat());
 
     for (key, status) in [("a", 500), ("b", 502), ("declined", 402)] {
         send(&app, keyed(key).header("answer", status), "").await;

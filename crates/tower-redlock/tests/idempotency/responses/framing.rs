@@ -22,11 +22,10 @@ use tokio::time::timeout;
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::client::RetryLayer;
 use tower_redlock::fencing::{self, FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{
-    EXPIRES_IN, IdempotencyLayer, MemoryRecords, REPLAYED, RecordStore,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, REPLAYED};
 use tower_redlock::layer::Hold;
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::records::{MemoryRecords, RecordStore};
 use tower_redlock::{RedlockLayer, key};
 
 use self::Framing::{Coded, Length, Stream};
@@ -243,7 +242,7 @@ fn locks() -> Redlock {
     Redlock::new(Config::memory().max_ttl(LONG_TTL).ttl(LONG_TTL).build().unwrap())
 }
 
-fn recording<T: RecordStore>(store: T) -> IdempotencyLayer<T> {
+fn recording<T: RecordStore>(store: T) -> IdempotencyLayer {
     IdempotencyLayer::new(locks(), store)
         .shared_between_callers()
         .max_response_body(MAX)
@@ -332,11 +331,12 @@ async fn a_body_that_a_layer_has_read_has_an_exact_size_unless_it_needs_its_chun
 mod in_a_database {
     use sqlx::SqlitePool;
     use sqlx::sqlite::SqlitePoolOptions;
-    use tower_redlock::idempotency::{PendingRecord, SqlRecords};
+    use tower_redlock::idempotency::PendingRecord;
+    use tower_redlock::records::SqlRecords;
 
     use super::*;
 
-    async fn database() -> (SqlitePool, IdempotencyLayer<SqlRecords>) {
+    async fn database() -> (SqlitePool, IdempotencyLayer) {
         let options = SqlitePoolOptions::new().max_connections(1).test_before_acquire(false);
         let pool = options.connect("sqlite::memory:").await.unwrap();
         let records = SqlRecords::from_pool(pool.clone());

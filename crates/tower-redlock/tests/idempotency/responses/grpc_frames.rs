@@ -7,7 +7,8 @@ use axum::response::Response;
 use axum::routing::post;
 use http::{HeaderMap, HeaderName, StatusCode};
 use http_body_util::{BodyExt, Full};
-use tower_redlock::idempotency::{LockedAttempt, PendingRecord, Record, RecordStore, WriteResult};
+use tower_redlock::idempotency::{LockedAttempt, PendingRecord};
+use tower_redlock::records::{Record, RecordStore, WriteResult};
 
 use crate::{Store, is_replayed, keyed, once, send};
 
@@ -58,7 +59,7 @@ async fn call(app: &Router, content_type: &str) -> Response {
 /// Interrupts a call, lets `recover` store its outcome, and returns the replay.
 async fn replay_after(
     content_type: &str,
-    recover: impl AsyncFnOnce(LockedAttempt<Store>, Store) -> WriteResult,
+    recover: impl AsyncFnOnce(LockedAttempt, Store) -> WriteResult,
 ) -> Response {
     let store = Store::default();
     let layer = once(&store);
@@ -165,7 +166,8 @@ async fn a_replay_of_grpc_web_or_plain_http_gets_no_trailers() {
 mod save_in {
     use redlock_core::Redlock;
     use sqlx::any::AnyPoolOptions;
-    use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+    use tower_redlock::idempotency::IdempotencyLayer;
+    use tower_redlock::records::SqlRecords;
 
     use super::*;
 

@@ -5,8 +5,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, post};
 use axum::{Extension, Router};
 use http::StatusCode;
-use tower_redlock::idempotency::{EventId, HEADER, Unfinished};
+use tower_redlock::idempotency::{EventId, HEADER};
 
+use crate::policy::{Policy, WithPolicy};
 use crate::{Store, is_replayed, keyed, once, send};
 
 #[derive(Clone)]
@@ -35,9 +36,9 @@ async fn statuses(route: MethodRouter) -> [u16; 2] {
 async fn the_retry_of_a_placeholder_gets_a_410() {
     let failure = async || (StatusCode::INTERNAL_SERVER_ERROR, Extension(Declined));
     // Under the default policy, a 500 is not stored.
-    for (route, policy) in [(post(decline), Unfinished::Refuse), (post(failure), Unfinished::Rerun)]
+    for (route, policy) in [(post(decline), Policy::Refuse), (post(failure), Policy::SafeToRepeat)]
     {
-        let layer = once(&Store::default()).on_unfinished(policy);
+        let layer = once(&Store::default()).with_policy(policy);
 
         assert_eq!(statuses(route.layer(layer)).await, [402, 410]);
     }

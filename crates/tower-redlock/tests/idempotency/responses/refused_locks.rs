@@ -18,7 +18,7 @@ use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::layer::Disconnect;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
@@ -477,7 +477,7 @@ async fn the_retry_of_a_charge_whose_later_lock_was_refused_knows_of_the_charge(
     };
     let once = IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
     // An error that `record_if` excludes would otherwise remove the attempt.
-    let once = once.on_unfinished(Unfinished::PassToHandler).record_if(|ok| ok.status.is_success());
+    let once = once.rerun_after(Duration::ZERO).record_if(|ok| ok.status.is_success());
     let app = Router::new().route("/{account}", post(handler)).layer(once);
 
     let ledger = redlock.lock("ledger").await.unwrap();

@@ -11,10 +11,10 @@ use redlock_tests::HANG;
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::Barrier;
-use tower_redlock::idempotency::{
-    EXPIRES_IN, IdempotencyLayer, PendingRecord, SaveError, SqlRecords, Unfinished,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord, SaveError};
+use tower_redlock::records::SqlRecords;
 
+use crate::policy::{Policy, WithPolicy};
 use crate::support::text;
 use crate::{is_replayed, keyed, send};
 
@@ -35,7 +35,7 @@ macro_rules! charge {
 }
 
 /// Creates the tables and a layer that stores its records in this database.
-async fn prepare(pool: &AnyPool) -> IdempotencyLayer<SqlRecords> {
+async fn prepare(pool: &AnyPool) -> IdempotencyLayer {
     sqlx::raw_sql("CREATE TABLE charges (id TEXT NOT NULL)").execute(pool).await.unwrap();
     let records = SqlRecords::new(pool.clone());
     records.create_table().await.unwrap();
@@ -117,10 +117,9 @@ async fn a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
 #[cfg(feature = "sqlite")]
 #[tokio::test]
 async fn a_response_that_is_not_the_saved_one_lets_a_retry_run_only_if_it_is_discarded() {
-    for (policy, retried) in [(Unfinished::Refuse, (409, false)), (Unfinished::Rerun, (503, true))]
-    {
+    for (policy, retried) in [(Policy::Refuse, (409, false)), (Policy::SafeToRepeat, (503, true))] {
         let pool = sqlite_in_memory().await;
-        let layer = prepare(&pool).await.on_unfinished(policy);
+        let layer = prepare(&pool).await.with_policy(policy);
         let database = pool.clone();
         let handler = async move |record: PendingRecord, headers: HeaderMap| {
             let failed = || StatusCode::SERVICE_UNAVAILABLE.into_response();
@@ -177,7 +176,7 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
         };
         let layer = IdempotencyLayer::new(Redlock::in_memory(), SqlRecords::new(pool.clone()))
             .shared_between_callers();
-        Router::new().route("/", any(handler)).layer(layer.on_unfinished(Unfinished::Rerun))
+        Router::new().route("/", any(handler)).layer(layer.safe_to_repeat())
     };
     let one = app();
     let two = app();

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use crate::policy::Policy::{Refuse, RerunAtOnce, SafeToRepeat};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -22,18 +23,18 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower_redlock::LockScope;
-use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tracing::Level;
 
 use self::Fate::{Kept, Removed, Stored};
+use crate::policy::{Policy, WithPolicy};
 use crate::{Store, is_replayed, keyed, send};
 
 const SUCCESSES: [&str; 3] = ["201", "grpc 0", "trailer 0"];
 const REFUSALS: [&str; 7] = ["303", "401", "402", "422", "429", "grpc 9", "trailer 9"];
 const FAILURES: [&str; 6] = ["500", "503", "408", "grpc 4", "grpc 14", "trailer 13"];
 
-type Layer = IdempotencyLayer<Store>;
+type Layer = IdempotencyLayer;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fate {
@@ -106,13 +107,13 @@ async fn unfinished(layer: &Layer) -> usize {
     layer.recovery().unfinished(9).await.unwrap().len()
 }
 
-fn layer(policy: Unfinished) -> Layer {
-    crate::once(&Store::default()).shared_between_callers().on_unfinished(policy)
+fn layer(policy: Policy) -> Layer {
+    crate::once(&Store::default()).shared_between_callers().with_policy(policy)
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    policy: Unfinished,
+    policy: Policy,
     /// An earlier attempt is unfinished.
     is_retry: bool,
     /// `record_if` excludes each response.
@@ -121,11 +122,11 @@ struct Case {
     is_nested: bool,
 }
 
-const fn first(policy: Unfinished) -> Case {
+const fn first(policy: Policy) -> Case {
     Case { policy, is_retry: false, excludes: false, is_nested: false }
 }
 
-const RETRY: Case = Case { is_retry: true, ..first(PassToHandler) };
+const RETRY: Case = Case { is_retry: true, ..first(RerunAtOnce) };
 
 impl Case {
     fn excluding(self) -> Self {
@@ -144,12 +145,12 @@ impl Case {
                 routes().layer(layer)
             }
         };
-        let passing = layer.clone().on_unfinished(PassToHandler);
+        let passing = layer.clone().with_policy(RerunAtOnce);
         if self.is_retry {
             call(&app(passing.clone()), "leave", "504").await;
             assert_eq!(unfinished(&layer).await, 1);
         }
-        let tested = layer.clone().on_unfinished(self.policy).record_if(move |_| !self.excludes);
+        let tested = layer.clone().with_policy(self.policy).record_if(move |_| !self.excludes);
         call(&app(tested), steps, answer).await;
         if unfinished(&layer).await == 1 {
             return Kept;
@@ -169,7 +170,7 @@ impl Case {
 #[tokio::test(start_paused = true)]
 async fn an_attempt_that_did_nothing_is_removed_but_an_earlier_one_is_kept() {
     let steps = ["discard", "begin discard", "begin discard finish", "lock"];
-    for policy in [Refuse, PassToHandler, Rerun] {
+    for policy in [Refuse, RerunAtOnce, SafeToRepeat] {
         first(policy).check(&steps, &["201", "402", "503"], Removed).await;
     }
     RETRY.check(&steps, &["201", "402", "503"], Kept).await;
@@ -178,7 +179,7 @@ async fn an_attempt_that_did_nothing_is_removed_but_an_earlier_one_is_kept() {
 #[tokio::test(start_paused = true)]
 async fn work_that_the_handler_has_not_finished_is_kept() {
     let steps = ["leave", "begin", "begin lock", "begin finish lock", "begin leave finish"];
-    for case in [first(Refuse), first(PassToHandler), RETRY] {
+    for case in [first(Refuse), first(RerunAtOnce), RETRY] {
         for case in [case, case.excluding()] {
             case.check(&steps, &["201", "402", "503"], Kept).await;
         }
@@ -187,19 +188,19 @@ async fn work_that_the_handler_has_not_finished_is_kept() {
 
 #[tokio::test(start_paused = true)]
 async fn a_later_lock_that_is_refused_is_no_decision_of_the_handler() {
-    for case in [first(Refuse), first(PassToHandler), RETRY] {
+    for case in [first(Refuse), first(RerunAtOnce), RETRY] {
         for case in [case, case.excluding()] {
             case.check(&["other begin finish lock"], &["201"], Kept).await;
         }
     }
     RETRY.check(&["other lock", "ask other lock"], &["201"], Kept).await;
-    first(PassToHandler).check(&["other lock"], &["201"], Stored).await;
+    first(RerunAtOnce).check(&["other lock"], &["201"], Stored).await;
 }
 
 /// Released programs let a client try another card in this way.
 #[tokio::test(start_paused = true)]
 async fn a_first_decline_that_record_if_excludes_frees_its_key() {
-    for policy in [Refuse, PassToHandler] {
+    for policy in [Refuse, RerunAtOnce] {
         first(policy).excluding().check(&["begin finish"], &REFUSALS[..6], Removed).await;
     }
 }
@@ -212,7 +213,7 @@ async fn a_first_failure_after_finish_is_stored_if_retries_are_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn an_excluded_response_removes_an_attempt_without_work() {
-    for policy in [Refuse, PassToHandler] {
+    for policy in [Refuse, RerunAtOnce] {
         let steps = ["", "ask", "argument"];
         first(policy).excluding().check(&steps, &["201", "402", "503"], Removed).await;
     }
@@ -220,7 +221,7 @@ async fn an_excluded_response_removes_an_attempt_without_work() {
 
 #[tokio::test(start_paused = true)]
 async fn record_if_does_not_erase_begun_work() {
-    for case in [first(Refuse), first(PassToHandler), RETRY].map(Case::excluding) {
+    for case in [first(Refuse), first(RerunAtOnce), RETRY].map(Case::excluding) {
         case.check(&["begin finish"], &["201", "500", "408", "grpc 0", "grpc 14"], Kept).await;
         case.check(&["begin finish commit"], &["201", "402"], Kept).await;
     }
@@ -230,7 +231,7 @@ async fn record_if_does_not_erase_begun_work() {
 #[tokio::test(start_paused = true)]
 async fn a_401_and_a_404_are_stored_like_each_other_refusal() {
     let steps = ["", "argument", "begin finish"];
-    for policy in [Refuse, PassToHandler, Rerun] {
+    for policy in [Refuse, RerunAtOnce, SafeToRepeat] {
         first(policy).check(&steps, &["401"], Stored).await;
         Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Stored).await;
     }
@@ -238,28 +239,28 @@ async fn a_401_and_a_404_are_stored_like_each_other_refusal() {
 
 #[tokio::test(start_paused = true)]
 async fn a_success_is_stored() {
-    for case in [first(Refuse), first(PassToHandler), first(Rerun), RETRY] {
+    for case in [first(Refuse), first(RerunAtOnce), first(SafeToRepeat), RETRY] {
         case.check(&["", "ask", "argument", "begin finish"], &SUCCESSES, Stored).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_that_the_handler_has_decided_on_is_stored() {
-    for case in [first(Refuse), first(PassToHandler), first(Rerun), RETRY] {
+    for case in [first(Refuse), first(RerunAtOnce), first(SafeToRepeat), RETRY] {
         case.check(&["begin finish", "ask begin finish"], &REFUSALS, Stored).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_without_begin_work_is_stored() {
-    for policy in [Refuse, PassToHandler, Rerun] {
+    for policy in [Refuse, RerunAtOnce, SafeToRepeat] {
         first(policy).check(&["", "ask", "argument", "ask check"], &REFUSALS, Stored).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_failure_without_begin_work_is_kept() {
-    for policy in [Refuse, PassToHandler] {
+    for policy in [Refuse, RerunAtOnce] {
         first(policy).check(&["", "ask", "argument", "ensure"], &FAILURES, Kept).await;
         first(policy).check(&["commit", "ask commit"], &["201", "402"], Kept).await;
     }
@@ -267,13 +268,13 @@ async fn a_failure_without_begin_work_is_kept() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failure_is_stored_by_a_layer_that_has_no_attempt_to_keep() {
-    first(Rerun).check(&["", "ask", "argument", "ask ensure"], &FAILURES, Stored).await;
+    first(SafeToRepeat).check(&["", "ask", "argument", "ask ensure"], &FAILURES, Stored).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_error_after_a_failed_ensure_is_kept_like_a_failure() {
     let errors = &REFUSALS[1..];
-    for policy in [Refuse, PassToHandler] {
+    for policy in [Refuse, RerunAtOnce] {
         first(policy).check(&["ensure", "ensure check", "ask ensure"], errors, Kept).await;
     }
 }
@@ -298,22 +299,22 @@ async fn a_failure_in_a_retry_does_not_end_the_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failure_after_finish_does_not_end_a_request_that_a_retry_can_finish() {
-    first(PassToHandler).check(&["begin finish"], &FAILURES, Kept).await;
-    first(PassToHandler).check(&["begin finish commit"], &["201"], Kept).await;
+    first(RerunAtOnce).check(&["begin finish"], &FAILURES, Kept).await;
+    first(RerunAtOnce).check(&["begin finish commit"], &["201"], Kept).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_layer_that_reruns_requests_stores_each_finished_response() {
-    for case in [first(Rerun), Case { policy: Rerun, ..RETRY }] {
+    for case in [first(SafeToRepeat), Case { policy: SafeToRepeat, ..RETRY }] {
         case.check(&["argument", "begin finish", "begin finish commit"], &FAILURES, Stored).await;
     }
-    first(Rerun).excluding().check(&["begin finish"], &["201", "402", "500"], Removed).await;
+    first(SafeToRepeat).excluding().check(&["begin finish"], &["201", "402", "500"], Removed).await;
 }
 
 /// Two layers with separate ids.
 fn nested(outer: Layer) -> (Router, Layer, Layer) {
     let outer = outer.service("outer");
-    let inner = layer(PassToHandler);
+    let inner = layer(RerunAtOnce);
     (routes().route_layer(inner.clone()).route_layer(outer.clone()), outer, inner)
 }
 
@@ -321,7 +322,7 @@ fn nested(outer: Layer) -> (Router, Layer, Layer) {
 async fn an_outer_layer_stores_no_unknown_outcome() {
     for (steps, answer) in [("begin", "502"), ("leave", "202"), ("begin finish commit", "201")] {
         for decision in ["201", "402"] {
-            let (app, outer, inner) = nested(layer(PassToHandler));
+            let (app, outer, inner) = nested(layer(RerunAtOnce));
 
             call(&app, steps, answer).await;
 
@@ -336,8 +337,8 @@ async fn an_outer_layer_stores_no_unknown_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn an_outer_layer_does_not_store_a_failure_that_has_replaced_a_receipt() {
-    let outer = layer(PassToHandler).service("outer");
-    let app = Router::new().route("/", post(handler)).route_layer(layer(PassToHandler));
+    let outer = layer(RerunAtOnce).service("outer");
+    let app = Router::new().route("/", post(handler)).route_layer(layer(RerunAtOnce));
     let app = app.route_layer(from_fn(middleware)).route_layer(outer.clone());
     assert_eq!(call(&app, "begin finish commit", "201").await.status(), 500);
     assert_eq!(unfinished(&outer).await, 1);
@@ -371,7 +372,7 @@ async fn an_outer_layer_keeps_a_failure_unless_the_inner_one_has_stored_it() {
 #[tokio::test(start_paused = true)]
 async fn an_outer_layer_that_excludes_the_response_lets_retries_reach_the_inner_one() {
     let (app, outer, inner) = nested(layer(Refuse).record_if(|response| response.status != 502));
-    let outermost = layer(PassToHandler).service("outermost");
+    let outermost = layer(RerunAtOnce).service("outermost");
     let app = app.route_layer(outermost.clone());
 
     assert_eq!(call(&app, "begin", "502").await.status(), 502);
@@ -388,10 +389,10 @@ async fn a_response_that_stays_unfinished_by_mistake_is_logged_once_for_each_rou
     let redlock = Redlock::in_memory();
     let _busy = redlock.lock("busy").await.unwrap();
     let layer = IdempotencyLayer::new(redlock, Store::default()).shared_between_callers();
-    let layer = layer.on_unfinished(PassToHandler).record_if(|response| response.status != 202);
+    let layer = layer.with_policy(RerunAtOnce).record_if(|response| response.status != 202);
     let app = routes().route_layer(layer.clone());
 
-    let rerun = routes().route_layer(self::layer(Rerun));
+    let rerun = routes().route_layer(self::layer(SafeToRepeat));
     for (app, path, steps, answer, warning) in [
         (&app, "/", "begin finish", "201", None),
         (&app, "/", "begin finish", "402", None),
@@ -430,7 +431,7 @@ async fn each_failure_that_is_stored_is_logged_with_its_id() {
         work.finish(fails(record).await)
     });
 
-    for (policy, route) in [(Refuse, finishes), (Rerun, post(fails))] {
+    for (policy, route) in [(Refuse, finishes), (SafeToRepeat, post(fails))] {
         let earlier = log.text().len();
         let app = Router::new().route("/", route).route_layer(layer(policy));
 
@@ -475,7 +476,7 @@ impl Health for Payments {
 
 #[tokio::test]
 async fn an_error_of_tonic_in_a_retry_does_not_hide_the_payment() {
-    let layer = layer(PassToHandler).lock(|lock| Ok(lock.wait(HANG))).unwrap();
+    let layer = layer(RerunAtOnce).lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", listener.local_addr().unwrap()));
     let server = Server::builder().layer(layer).add_service(HealthServer::new(Payments));

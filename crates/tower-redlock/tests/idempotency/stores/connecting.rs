@@ -9,7 +9,7 @@ use redlock_tests::{HANG, Log, Optional, PgBouncer, Postgres, eventually, needs,
 use sqlx::any::{install_default_drivers, install_drivers};
 use sqlx::{AnyPool, Connection, PgConnection, PgPool};
 use tokio::net::TcpSocket;
-use tower_redlock::idempotency::{RecordId, RecordStore, SqlRecords};
+use tower_redlock::records::{RecordId, RecordStore, SqlRecords};
 use tracing::Level;
 
 #[tokio::test]

@@ -14,7 +14,8 @@ use sqlx::{Connection, PgConnection, PgPool};
 use tokio::net::UnixStream;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{RecordStore, SqlRecords};
 
 use super::network::Network;
 use crate::{Work, keyed, send};

@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Optional, PgBouncer, Postgres, PostgresAddress, eventually, needs};
 use sqlx::postgres::PgPoolOptions;
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{RecordStore, SqlRecords};
 
 use super::network::Network;
 use super::round_trips::postgres;

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::any;
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
+use crate::policy::{Policy, WithPolicy};
 use crate::test_store::Expiring;
 use crate::{Work, is_replayed, keyed, once, send};
 
-const POLICIES: [Unfinished; 3] =
-    [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
+const POLICIES: [Policy; 3] = [Policy::Refuse, Policy::RerunAtOnce, Policy::SafeToRepeat];
 
 /// Sends a request, and returns its status and whether it was replayed.
 async fn pay(app: &Router, key: &str) -> (u16, bool) {
@@ -24,7 +25,7 @@ async fn a_full_store_refuses_new_requests_and_replays_all_earlier_ones() {
     for policy in POLICIES {
         let work = Work::ungated();
         let records = Arc::new(MemoryRecords::new().max_records(2));
-        let app = work.app(once(&records).on_unfinished(policy));
+        let app = work.app(once(&records).with_policy(policy));
         assert_eq!(pay(&app, "a").await, (201, false));
         assert_eq!(pay(&app, "b").await, (201, false));
 
@@ -57,8 +58,8 @@ async fn a_running_request_stores_its_response_although_the_store_has_filled_up(
     for policy in POLICIES {
         let records = Arc::new(MemoryRecords::new().max_records(2));
         let slow = Work::default();
-        let slow_app = slow.app(once(&records).on_unfinished(policy));
-        let app = Work::ungated().app(once(&records).on_unfinished(policy));
+        let slow_app = slow.app(once(&records).with_policy(policy));
+        let app = Work::ungated().app(once(&records).with_policy(policy));
         let fill = async {
             slow.gate.entered().await;
             for key in ["a", "b", "c"] {
@@ -78,7 +79,7 @@ async fn a_running_request_stores_its_response_although_the_store_has_filled_up(
 async fn expired_records_leave_their_room_to_new_requests() {
     for policy in POLICIES {
         let records = Expiring(MemoryRecords::new().max_records(1));
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), records).on_unfinished(policy);
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), records).with_policy(policy);
         let app = Work::ungated().app(layer.shared_between_callers());
 
         for key in ["a", "b", "c"] {

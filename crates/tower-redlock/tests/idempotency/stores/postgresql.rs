@@ -17,9 +17,8 @@ use redlock_tests::{
 };
 use sqlx::PgPool;
 use tokio::time::timeout;
-use tower_redlock::idempotency::{
-    EXPIRES_IN, IdempotencyLayer, PendingRecord, RecordStore, SqlRecords, Unfinished,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord};
+use tower_redlock::records::{RecordStore, SqlRecords};
 use tracing::Level;
 
 use crate::{Work, is_replayed, keyed, send};
@@ -39,7 +38,7 @@ async fn records(url: &str) -> SqlRecords {
     records
 }
 
-fn once(records: &SqlRecords) -> IdempotencyLayer<SqlRecords> {
+fn once(records: &SqlRecords) -> IdempotencyLayer {
     IdempotencyLayer::new(Redlock::in_memory(), records.clone()).shared_between_callers()
 }
 
@@ -78,7 +77,7 @@ async fn a_missing_record_is_looked_up_again_if_its_server_has_become_read_only(
     let old = Postgres::start();
     let address = PostgresAddress::of(&old);
     let work = Work::ungated();
-    let rerun = |records: &SqlRecords| work.app(once(records).on_unfinished(Unfinished::Rerun));
+    let rerun = |records: &SqlRecords| work.app(once(records).safe_to_repeat());
     let app = rerun(&records(&address.url("postgres")).await);
 
     send(&app, keyed("before"), "").await;

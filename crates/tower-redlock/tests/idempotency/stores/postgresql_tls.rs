@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use redlock_tests::{Certificates, HANG, Postgres, Proxy, clean_command, eventually, own_process};
 use tempfile::TempDir;
-use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::records::SqlRecords;
 
 const CONNECTED: &str = "the client has connected";
 

@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking, yield_now};
 use tokio::time::advance;
-use tower_redlock::idempotency::{RecordStore, SqlRecords};
+use tower_redlock::records::{RecordStore, SqlRecords};
 
 use super::distance::{give_up_at_once, kept_statements, migrated};
 use super::network::Network;

@@ -3,7 +3,7 @@
 use redlock_tests::{HANG, Postgres, eventually};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool, query, query_scalar, raw_sql};
-use tower_redlock::idempotency::{
+use tower_redlock::records::{
     Attempt, Existing, Fingerprint, RecordId, RecordStore, SqlRecords, WriteResult,
 };
 

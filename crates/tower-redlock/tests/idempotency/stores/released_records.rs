@@ -6,7 +6,8 @@ use axum::routing::post;
 use http::{Request, StatusCode, header};
 use redlock_core::Redlock;
 use tower::ServiceExt;
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
 
 use crate::is_replayed;
 

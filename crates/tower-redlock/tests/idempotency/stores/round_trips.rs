@@ -11,11 +11,12 @@ use redlock_core::{Config, FencingToken, Redlock};
 use redlock_tests::{HANG, Postgres, RedisServer, eventually, provision};
 use sqlx::postgres::PgPoolOptions;
 use tokio::net::{TcpStream, UnixStream};
-use tower_redlock::idempotency::{
-    Attempt, Begun, EXPIRES_IN, Existing, Fingerprint, IdempotencyLayer, Persistence, RecordId,
-    RecordStore, RedisRecords, SqlRecords,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
 use tower_redlock::once::Once;
+use tower_redlock::records::{
+    Attempt, Begun, Existing, Fingerprint, Persistence, RecordId, RecordStore, RedisRecords,
+    SqlRecords,
+};
 
 use super::network::Network;
 use crate::{Work, is_replayed, keyed, send};

@@ -8,7 +8,7 @@ use redlock_tests::{HANG, eventually};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 use tokio::net::UnixStream;
-use tower_redlock::idempotency::{RecordStore, SqlRecords};
+use tower_redlock::records::{RecordStore, SqlRecords};
 
 use super::network::Network;
 use super::round_trips::postgres;

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use redlock_tests::own_process;
-use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::records::SqlRecords;
 
 fn mode(file: &Path) -> u32 {
     fs::metadata(file).unwrap().permissions().mode() & 0o777

@@ -5,9 +5,8 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, Optional, Postgres, needs, own_process};
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, IdempotencyLayer, RecordStore, SqlRecords,
-};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Attempt, Existing, Fingerprint, RecordStore, SqlRecords};
 use tracing::Level;
 
 use super::distance::{migrated, pooled};

@@ -7,9 +7,11 @@ use http::request::{Builder, Parts};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
 use redlock_tests::HANG;
-use tower_redlock::idempotency::{Existing, IdempotencyLayer, MemoryRecords, RecordId, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Existing, MemoryRecords, RecordId};
 
 use crate::callers::default_callers::{interrupt, token};
+use crate::policy::{Policy, WithPolicy};
 use crate::test_store::{Call, Observed, Observer};
 use crate::{Work, keyed, send};
 
@@ -41,12 +43,12 @@ impl Observer for Spy {
 }
 
 /// Returns a line with the calls of each request.
-async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: &[&str]) -> String {
+async fn calls(caller: &str, authorization: &str, policy: Policy, requests: &[&str]) -> String {
     let store = Arc::new(Observed { store: MemoryRecords::new(), observer: Spy::default() });
     let spy = &store.observer;
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
         .caller(|_: &Parts| "ann")
-        .on_unfinished(policy);
+        .with_policy(policy);
     let layer = layer.record_if(|response| response.status != 429);
     let layer = layer.lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let layer = if caller == "added" { layer.previously_without_caller() } else { layer };
@@ -75,9 +77,9 @@ async fn each_kind_of_caller_has_its_calls_to_the_store_in_a_fixed_order() {
             [("a fixed token", "Bearer ann"), ("another spelling", "bearer ann"), ("a JWT", &token)]
         {
             for (policy, requests) in [
-                (Unfinished::PassToHandler, &["no work", "crash", "retry", "replay"][..]),
-                (Unfinished::Refuse, &["crash", "retry"]),
-                (Unfinished::Rerun, &["new"]),
+                (Policy::RerunAtOnce, &["no work", "crash", "retry", "replay"][..]),
+                (Policy::Refuse, &["crash", "retry"]),
+                (Policy::SafeToRepeat, &["new"]),
             ] {
                 seen += &format!("{caller} caller, {credentials}, {policy:?}\n");
                 seen += &calls(caller, authorization, policy, requests).await;

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use crate::policy::Policy::{Refuse, RerunAtOnce, SafeToRepeat};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
@@ -13,18 +14,17 @@ use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use redlock_tests::{Log, own_process};
-use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
-use tower_redlock::idempotency::{
-    EventId, HEADER, IdempotencyLayer, PendingRecord, RecordId, Unfinished,
-};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, PendingRecord};
+use tower_redlock::records::RecordId;
 use tracing::Level;
 
+use crate::policy::{Policy, WithPolicy};
 use crate::{Store, is_replayed, keyed, once, send};
 
 const WARNING: &str = "has not looked at its `PendingRecord`";
 
-fn layer(policy: Unfinished) -> IdempotencyLayer<Store> {
-    once(&Store::default()).shared_between_callers().on_unfinished(policy)
+fn layer(policy: Policy) -> IdempotencyLayer {
+    once(&Store::default()).shared_between_callers().with_policy(policy)
 }
 
 fn ignoring() -> MethodRouter {
@@ -64,7 +64,7 @@ async fn a_handler_that_ignores_its_record_is_logged_once_for_each_route() {
         .route("/careful", post(async |_: PendingRecord| StatusCode::CREATED))
         .route("/transfers/{id}", ignoring())
         .route("/refunds", ignoring())
-        .layer(layer(PassToHandler));
+        .layer(layer(RerunAtOnce));
 
     for (path, key, replayed, warnings) in [
         ("/careful", "s3cret", false, 0),
@@ -91,7 +91,7 @@ async fn a_handler_that_ignores_its_record_is_logged_once_for_each_route() {
 async fn each_kind_of_success_without_a_look_at_the_record_is_logged() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let passing = || layer(PassToHandler);
+    let passing = || layer(RerunAtOnce);
 
     let with_id = post(async |_: Extension<RecordId>| ());
     let two_layers = (passing().service("outer"), passing());
@@ -127,14 +127,14 @@ async fn a_handler_that_takes_its_record_or_calls_a_method_of_it_is_not_logged()
         ("discard", without_extractor(|record| record.discard(Response::default()))),
         ("unfinished", without_extractor(|record| record.leave_unfinished(Response::default()))),
     ] {
-        assert_eq!(warnings_of(&log, route.layer(layer(PassToHandler)), 200).await, 0, "{case}");
+        assert_eq!(warnings_of(&log, route.layer(layer(RerunAtOnce)), 200).await, 0, "{case}");
     }
 }
 
 #[cfg(feature = "sqlite")]
 #[tokio::test]
 async fn a_handler_that_only_saves_its_record_in_a_transaction_is_not_logged() {
-    use tower_redlock::idempotency::SqlRecords;
+    use tower_redlock::records::SqlRecords;
 
     own_process!();
     let log = Log::listen(Level::WARN);
@@ -149,7 +149,7 @@ async fn a_handler_that_only_saves_its_record_in_a_transaction_is_not_logged() {
     };
     let layer = IdempotencyLayer::new(redlock_core::Redlock::in_memory(), records)
         .shared_between_callers()
-        .on_unfinished(PassToHandler);
+        .with_policy(RerunAtOnce);
 
     assert_eq!(warnings_of(&log, post(handler).layer(layer), 200).await, 0);
 }
@@ -159,11 +159,11 @@ async fn webhooks_and_the_other_policies_need_no_look_at_the_record() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let webhooks = once(&Store::default()).webhooks(EventId::header(HEADER));
-    for layer in [webhooks, layer(Refuse), layer(Rerun)] {
+    for layer in [webhooks, layer(Refuse), layer(SafeToRepeat)] {
         assert_eq!(warnings_of(&log, ignoring().layer(layer), 201).await, 0);
     }
 
-    let app = Router::new().route("/", ignoring()).layer(layer(PassToHandler).optional());
+    let app = Router::new().route("/", ignoring()).layer(layer(RerunAtOnce).optional());
     assert_eq!(send(&app, Request::post("/"), "").await.status(), 201);
     assert_eq!(log.text(), "");
 }
@@ -173,9 +173,9 @@ async fn an_outer_layer_leaves_the_warning_to_the_layer_inside_of_it() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let careful = || post(async |_: PendingRecord| StatusCode::CREATED);
-    let outer = || layer(PassToHandler).service("outer");
+    let outer = || layer(RerunAtOnce).service("outer");
 
-    let inner = layer(PassToHandler);
+    let inner = layer(RerunAtOnce);
     let twice = outer();
 
     for (case, route) in [
@@ -204,6 +204,6 @@ async fn an_error_before_the_handler_is_not_logged() {
         (refusing(StatusCode::SERVICE_UNAVAILABLE), 503),
         (grpc_stream("16"), 200),
     ] {
-        assert_eq!(warnings_of(&log, route.layer(layer(PassToHandler)), status).await, 0);
+        assert_eq!(warnings_of(&log, route.layer(layer(RerunAtOnce)), status).await, 0);
     }
 }

@@ -5,7 +5,8 @@ use axum::routing::post;
 use http::request::Parts;
 use http::{Request, StatusCode};
 use tower::Layer;
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::RecordStore;
 
 use crate::{Store, once, send};
 
@@ -13,7 +14,7 @@ fn routes() -> Router {
     Router::new().route("/orders/{id}", post(async || StatusCode::BAD_GATEWAY))
 }
 
-fn layer(store: &Store) -> IdempotencyLayer<Store> {
+fn layer(store: &Store) -> IdempotencyLayer {
     once(store).caller(|_: &Parts| "ann")
 }
 

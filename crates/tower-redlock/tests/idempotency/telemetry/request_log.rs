@@ -9,10 +9,11 @@ use http::{HeaderName, Request};
 use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, Log, own_process};
 use tower::ServiceExt;
-use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer};
 use tracing::Level;
 
 use crate::callers::stored::Earlier;
+use crate::policy::{Policy, WithPolicy};
 use crate::support::Gate;
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
@@ -22,9 +23,9 @@ const EVENT: &str = "a request begins";
 /// The field for the key `k`. The digits are the output of `printf %s k | sha256sum | cut -c1-16`.
 const KEY_HASH: &str = "key_hash=8254c329a92850f6";
 
-type Setting = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
+type Setting = fn(IdempotencyLayer) -> IdempotencyLayer;
 
-fn logging(store: &Store) -> IdempotencyLayer<Store> {
+fn logging(store: &Store) -> IdempotencyLayer {
     once(store).caller(|_: &Parts| "alice").log_requests(true)
 }
 
@@ -109,7 +110,7 @@ async fn a_retry_that_keeps_the_id_of_a_guessed_caller_has_no_hash_of_its_key() 
     Earlier::new("k").with("authorization", "Bearer secret").interrupt(&store).await;
     let id = unfinished_id(&store).await;
     let layer = logging(&store).previously_without_caller();
-    let app = Work::ungated().app(layer.on_unfinished(Unfinished::PassToHandler));
+    let app = Work::ungated().app(layer.rerun_after(std::time::Duration::ZERO));
     let log = Log::listen(Level::INFO);
 
     assert_eq!(send(&app, request(), "").await.status(), 201);
@@ -146,7 +147,7 @@ async fn nothing_is_logged_by_default_or_under_rerun() {
     let log = Log::listen(Level::INFO);
     let by_default = once(&Store::default()).caller(|_: &Parts| "alice");
     let turned_off = logging(&Store::default()).log_requests(false);
-    let rerun = logging(&Store::default()).on_unfinished(Unfinished::Rerun);
+    let rerun = logging(&Store::default()).safe_to_repeat();
 
     for layer in [by_default, turned_off, rerun] {
         assert_eq!(send(&Work::ungated().app(layer), keyed("k"), "").await.status(), 201);
@@ -173,12 +174,10 @@ async fn a_replay_a_reused_key_and_a_request_without_a_record_are_not_logged() {
 #[tokio::test]
 async fn the_retry_of_an_interrupted_request_is_logged_only_if_it_runs() {
     own_process!();
-    for (policy, status, runs) in
-        [(Unfinished::Refuse, 409, 1), (Unfinished::PassToHandler, 201, 2)]
-    {
+    for (policy, status, runs) in [(Policy::Refuse, 409, 1), (Policy::RerunAtOnce, 201, 2)] {
         let log = Log::listen(Level::INFO);
         let store = Store::default();
-        let layer = logging(&store).on_unfinished(policy).wait(HANG);
+        let layer = logging(&store).with_policy(policy).wait(HANG);
         let app = Work::ungated().app(layer);
         interrupt(&app, keyed("k")).await;
         let id = unfinished_id(&store).await;

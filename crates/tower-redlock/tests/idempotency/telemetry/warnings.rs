@@ -2,7 +2,8 @@
 
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Log, own_process};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tracing::Level;
 
 use crate::callers::default_callers::interrupt;

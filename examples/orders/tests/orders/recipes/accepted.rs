@@ -6,7 +6,8 @@ use axum::http::{Request, StatusCode, header::LOCATION};
 use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord, Recovery};
+use tower_redlock::idempotency::{PendingRecord, Recovery};
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{Service, pending_charges, retries};
 
 use super::payments::{self, Booking};
@@ -95,7 +96,7 @@ impl Service for AbortsEverything {
     }
 
     async fn job(&self, redlock: Redlock, records: MemoryRecords) -> Result<(), BoxError> {
-        let abort = |recovery: Recovery<MemoryRecords>, id| async move {
+        let abort = |recovery: Recovery, id| async move {
             if let Some(request) = recovery.lock(&id).await? {
                 request.abort().await?;
             }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use axum::http::{Request, StatusCode, request::Parts};
 use redlock_core::Redlock;
 use redlock_tests::assert_printed;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 
 #[test]
 fn the_manual_prints_these_recipes() {
@@ -22,10 +23,10 @@ fn the_manual_prints_these_recipes() {
     assert_printed(manual, include_str!("recovery.rs"));
 }
 
-fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer<MemoryRecords> {
+fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock, records)
         .caller(|_: &Parts| "alice")
-        .on_unfinished(Unfinished::PassToHandler)
+        .rerun_after(Duration::ZERO)
         .keep_for(Duration::MAX)
 }
 

@@ -3,7 +3,8 @@
 use axum::http::{Request, StatusCode};
 use axum::{Router, middleware::map_response, response::Response, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock_test::{Service, retries};
 
 use super::{Decision, layer, provider};

@@ -5,9 +5,8 @@ use std::time::{Duration, SystemTime};
 use axum::http::{Request, StatusCode};
 use axum::{BoxError, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{
-    MemoryRecords, PendingRecord, RecordId, RecordStore, Recovery, WriteResult,
-};
+use tower_redlock::idempotency::{PendingRecord, Recovery};
+use tower_redlock::records::{MemoryRecords, RecordId, WriteResult};
 use tower_redlock_test::{self as fake, Service, pending_charges};
 
 use super::payments::{self, Booking};
@@ -84,11 +83,7 @@ enum Task {
 }
 
 impl Task {
-    async fn recover(
-        self,
-        recovery: Recovery<MemoryRecords>,
-        id: RecordId,
-    ) -> Result<(), BoxError> {
+    async fn recover(self, recovery: Recovery, id: RecordId) -> Result<(), BoxError> {
         let aborts = match self {
             Self::NeverAborts if fake::find(&id.reference()).await?.is_none() => return Ok(()),
             Self::Printed | Self::NeverAborts => false,

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::RecordStore as _;
+use tower_redlock::records::RecordStore as _;
 
 use super::provider::Provider;
 use super::{MIN_AGE, Mishap, Order, TRY, Try, unix_millis};

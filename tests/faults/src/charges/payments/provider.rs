@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use sqlx::{SqlitePool, query, query_as, query_scalar};
-use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::records::SqlRecords;
 
 use super::{LAG, Order, unix_millis};
 use crate::charges::ledger::open_file;

@@ -12,10 +12,9 @@ use parking_lot::Mutex;
 use redlock_core::Redlock;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{
-    IdempotencyLayer, PendingRecord, RecordId, Recovery, SqlRecords, Unfinished,
-};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Recovery};
 use tower_redlock::layer::Detached;
+use tower_redlock::records::RecordId;
 
 use super::provider::{Decision, Provider};
 use super::{MIN_AGE, Mishap, Order, TRY, Try};
@@ -45,7 +44,7 @@ impl Shop {
         let provider = Provider::open(&job.folder).await.expect("the provider can be opened");
         let once = IdempotencyLayer::new(redlock.clone(), provider.records())
             .caller(|_: &Parts| "shop")
-            .on_unfinished(Unfinished::PassToHandler)
+            .rerun_after(Duration::ZERO)
             .keep_for(Duration::MAX)
             .lock(|lock| Ok(lock.log_keys(true)))
             .expect("valid settings");
@@ -109,7 +108,7 @@ async fn pay(
     Ok(work.finish(answer(decision)))
 }
 
-async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Result<(), BoxError> {
+async fn recover(app: App, recovery: Recovery, id: RecordId) -> Result<(), BoxError> {
     // Faults are so frequent that each pass meets one, and would fail for all its remaining
     // requests.
     let request = loop {

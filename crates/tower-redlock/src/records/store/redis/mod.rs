@@ -61,8 +61,8 @@ const MAX_LOOKUPS: usize = 512;
 ///
 /// ```no_run
 /// # async fn records() -> Result<(), Box<dyn std::error::Error>> {
-/// use tower_redlock::idempotency::{Persistence, RedisRecords};
-/// use tower_redlock::redlock_core::{Config, Redlock};
+/// use tower_redlock::records::{Persistence, RedisRecords};
+/// use tower_redlock::{Config, Redlock};
 ///
 /// let redlock = Redlock::new(Config::from_env()?.build()?);
 /// let records = RedisRecords::from_redlock(&redlock, Persistence::Required).await?;
@@ -84,7 +84,7 @@ const MAX_LOOKUPS: usize = 512;
 /// If a server forbids `INFO` only inside scripts, the checks still work, but each takes two more
 /// round trips.
 ///
-/// With `Unfinished::Rerun`, the store sends its first `HSET` only after the handler has run. It
+/// With `safe_to_repeat`, the store sends its first `HSET` only after the handler has run. It
 /// can notice a missing permission for that command beforehand only on Redis 7 or later, and on
 /// Valkey.
 ///

@@ -89,7 +89,7 @@ if operation == 'find' then
   if state then return call('HGETALL', entry) end
   -- There is no entry, so the handler may run next. Make sure that its response can be stored.
   rehearse_the_end()
-  -- With `Unfinished::Rerun`, the first HSET comes after the handler, too late to notice a missing
+  -- With `safe_to_repeat`, the first HSET comes after the handler, too late to notice a missing
   -- permission. HSET has no no-op form, so ask the ACL, which works from Redis 7 on.
   local is_known, is_allowed = pcall(function() return redis.acl_check_cmd('HSET', entry, 'state', '') end)
   if is_known and not is_allowed then return redis.error_reply('NOPERM the user may not run HSET') end

@@ -75,7 +75,7 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 #[cfg_attr(feature = "postgres", doc = "```no_run")]
 #[cfg_attr(not(feature = "postgres"), doc = "```ignore")]
 /// # async fn records(pool: sqlx::PgPool) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-/// use tower_redlock::idempotency::SqlRecords;
+/// use tower_redlock::records::SqlRecords;
 ///
 /// let records = SqlRecords::from_pool(pool);
 /// # let _ = records;
@@ -203,7 +203,7 @@ impl SqlRecords {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), sqlx::Error> {
     /// use sqlx::sqlite::SqlitePoolOptions;
-    /// use tower_redlock::idempotency::SqlRecords;
+    /// use tower_redlock::records::SqlRecords;
     ///
     /// let options = SqlitePoolOptions::new().test_before_acquire(false);
     /// let pool = options.connect("sqlite::memory:").await?;

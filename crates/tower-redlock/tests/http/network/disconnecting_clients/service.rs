@@ -27,7 +27,8 @@ use tonic::codec::Codec;
 use tonic_prost::ProstCodec;
 use tower_http::limit::RequestBodyLimitLayer;
 use tower_redlock::fencing::{FenceLayer, MemoryFences};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::MemoryRecords;
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 use super::case::{Case, Handler, Moment, Outer, PARTS, Protocol, Stack, Timeout};

@@ -9,9 +9,8 @@ use redlock_core::Redlock;
 use redlock_tests::{
     HANG, RedisServer, Sentinels, eventually, guarded_config, plain_config, provision,
 };
-use tower_redlock::idempotency::{
-    EXPIRES_IN, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
-};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
 use super::firewall::Firewall;
 use super::payment;
@@ -42,7 +41,7 @@ impl Servers {
         Self { sentinels, records, redlock, _locks: locks }
     }
 
-    fn layer<T: RecordStore>(&self, records: T) -> IdempotencyLayer<T> {
+    fn layer<T: RecordStore>(&self, records: T) -> IdempotencyLayer {
         IdempotencyLayer::new(self.redlock.clone(), records).caller(|_: &Parts| "alice")
     }
 

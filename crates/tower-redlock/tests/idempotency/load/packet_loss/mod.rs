@@ -17,9 +17,8 @@ use redlock_tests::{
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tower_redlock::idempotency::{
-    IdempotencyLayer, Persistence, RecordId, RecordStore, RedisRecords, SqlRecords,
-};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::{Persistence, RecordId, RecordStore, RedisRecords, SqlRecords};
 use tower_redlock::{LockResource, Locked, RedlockLayer, key};
 
 use self::firewall::Firewall;

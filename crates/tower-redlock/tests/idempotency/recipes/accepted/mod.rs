@@ -11,9 +11,8 @@ use http::{Request, StatusCode};
 use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use serde_json::json;
-use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, PendingRecord, RecordStore, Unfinished,
-};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, PendingRecord};
+use tower_redlock::records::RecordStore;
 
 use super::shop::{
     Booking, CHARGES, DECLINED, Decision, FAILING, PAID, PENDING, amounts, books, charges,
@@ -56,7 +55,7 @@ fn the_guide_has_the_202_that_is_tested() {
 fn app<T: RecordStore + Clone>(store: &T) -> Router {
     reset();
     let once = IdempotencyLayer::new(Redlock::in_memory(), store.clone());
-    let payment = once.clone().shared_between_callers().on_unfinished(Unfinished::PassToHandler);
+    let payment = once.clone().shared_between_callers().rerun_after(Duration::ZERO);
     Router::new()
         .route("/", post(pay).layer(payment.keep_for(Duration::MAX)))
         .route("/payments/{reference}", get(status))

@@ -2,8 +2,7 @@ use axum::RequestPartsExt;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::{StatusCode, request::Parts};
 use sqlx::PgPool;
-use tower_redlock::redlock_core::Key;
-use tower_redlock::{LockResource, Locked};
+use tower_redlock::{Key, LockResource, Locked};
 
 struct Account {
     id: i64,

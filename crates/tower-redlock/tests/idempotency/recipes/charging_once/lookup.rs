@@ -44,7 +44,7 @@ mod provider {
 
 #[tokio::test]
 async fn the_429_of_a_search_is_not_stored_for_a_charged_payment() {
-    let layer = once(&Store::default()).on_unfinished(Unfinished::PassToHandler);
+    let layer = once(&Store::default()).rerun_after(Duration::ZERO);
     let app = Router::new().route("/", post(pay)).layer(layer);
 
     for status in [504, 429, 201] {

@@ -24,7 +24,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
 
 use crate::support::Client;
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use axum::middleware::{Next, from_fn_with_state};
 use axum::{Router, extract::Request, response::Response, routing::post};
-use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
-use tower_redlock::redlock_core::{Config, LockError, Redlock};
-use tower_redlock::{RedlockLayer, Rejection, key};
+use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::records::SqlRecords;
+use tower_redlock::redlock_core::LockError;
+use tower_redlock::{Config, Redlock, RedlockLayer, Rejection, key};
 
 #[derive(Clone)]
 struct Caller(String);
@@ -61,8 +62,7 @@ async fn withdraw(
 // The recipe ends.
 
 // The recipe begins.
-use tower_redlock::redlock_core::Key;
-use tower_redlock::{LockResource, Locked};
+use tower_redlock::{Key, LockResource, Locked};
 
 #[derive(serde::Deserialize)]
 struct Transfer {

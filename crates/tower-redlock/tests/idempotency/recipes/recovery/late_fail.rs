@@ -7,7 +7,8 @@ use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::post};
 use http::{StatusCode, header::LOCATION};
 use tokio::time::sleep;
-use tower_redlock::idempotency::{PendingRecord, RecordStore};
+use tower_redlock::idempotency::PendingRecord;
+use tower_redlock::records::RecordStore;
 
 use super::{MINUTE, Shop, abort_by_hand};
 use crate::recipes::shop::{

@@ -14,10 +14,8 @@ use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::{
-    Attempt, Entry, Existing, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Recovery,
-    Unfinished, WriteResult,
-};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Recovery};
+use tower_redlock::records::{Attempt, Entry, Existing, RecordId, RecordStore, WriteResult};
 
 use super::MINUTE;
 use super::shop::{
@@ -81,7 +79,7 @@ include!("task.rs");
 
 #[rustfmt::skip]
 #[allow(clippy::let_and_return)]
-fn start_recovery(once: &IdempotencyLayer<Store>) -> JoinHandle<()> {
+fn start_recovery(once: &IdempotencyLayer) -> JoinHandle<()> {
     // The recipe begins.
     let min_age = Duration::from_mins(15); // this long after an attempt began, the search finds its charge
     let task = tokio::spawn(once.recovery().run(min_age, recover));
@@ -122,7 +120,7 @@ fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
 struct Shop {
     redlock: Redlock,
     store: Store,
-    once: IdempotencyLayer<Store>,
+    once: IdempotencyLayer,
 }
 
 impl Shop {
@@ -134,10 +132,10 @@ impl Shop {
         Self { redlock, store, once }
     }
 
-    fn layer<T: RecordStore>(redlock: &Redlock, store: T) -> IdempotencyLayer<T> {
+    fn layer<T: RecordStore>(redlock: &Redlock, store: T) -> IdempotencyLayer {
         IdempotencyLayer::new(redlock.clone(), store)
             .caller(|_: &Parts| "1")
-            .on_unfinished(Unfinished::PassToHandler)
+            .rerun_after(Duration::ZERO)
             .keep_for(Duration::MAX)
     }
 

@@ -1,7 +1,7 @@
 // The crash tests of `examples/orders` include this file too.
 
 // The recipe begins.
-async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(), BoxError> {
+async fn recover(recovery: Recovery, id: RecordId) -> Result<(), BoxError> {
     let reference = &id.reference(); // exactly what your handler sends
     // The store may also have requests of other routes and services.
     let Some(cents) = payments::cents(reference).await? else { return Ok(()) };

@@ -17,7 +17,7 @@ async fn render_errors(mut response: Response) -> Response {
 // The recipe ends.
 
 #[allow(clippy::let_and_return, reason = "the guide names the router")]
-fn printed(lock: RedlockLayer, once: IdempotencyLayer<Store>) -> Router {
+fn printed(lock: RedlockLayer, once: IdempotencyLayer) -> Router {
     // The recipe begins.
     let payments = post(pay)
         .route_layer(map_response(render_errors)) // renders the handler's errors before they are stored
