@@ -17,7 +17,7 @@ use tower_redlock::Config;
 
 use crate::provider::{self, Charge, Invoice};
 use crate::queue::Queue;
-use crate::{BoxError, Settings};
+use crate::{BoxError, Settings, renewals};
 
 /// Runs a server, and kills it when the script's standard input is closed. The input is also closed
 /// if this process is killed, so no server is left behind.
@@ -52,7 +52,9 @@ async fn work_on(redis_url: String) -> Result<(), BoxError> {
     let invoices =
         [("sent-twice", 1999), ("sent-twice", 1999), ("lost-answer", 500), ("big", 999_999)];
     for (id, cents) in invoices {
-        queue.send(&Invoice { id: id.into(), cents }).await?;
+        queue
+            .send(&Invoice { id: id.into(), customer: "carol".into(), cents, declines: 0 })
+            .await?;
     }
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -66,18 +68,26 @@ async fn work_on(redis_url: String) -> Result<(), BoxError> {
     // A new server grants no locks for `max_ttl`, so the demo shortens that time.
     let locks = Config::servers([redis_url.as_str()]).key_prefix("locks:");
     let locks = locks.max_ttl(Duration::from_secs(2)).build()?;
-    crate::work(Settings { locks, redis_url, provider_url, provider_lag: Duration::ZERO }).await
+    let settings = Settings {
+        shop: "demo".into(),
+        locks,
+        redis_url,
+        provider_url,
+        provider_lag: Duration::ZERO, // this provider books at once, and its search has no lag
+        first_day: renewals::today(),
+    };
+    crate::work(settings).await
 }
 
 /// Ignores the idempotency key, so that a second charge would show in the log.
 async fn charge(
     State(charges): State<Charges>,
     Path(reference): Path<String>,
-    Json(Invoice { id, cents }): Json<Invoice>,
+    Json(Invoice { id, customer, cents, .. }): Json<Invoice>,
 ) -> Result<Json<Charge>, StatusCode> {
     let state = if cents > 100_000 { provider::State::Declined } else { provider::State::Paid };
-    let charge = Charge { state, cents };
-    charges.lock().unwrap().insert(reference, charge);
+    let charge = Charge { state, customer, cents };
+    charges.lock().unwrap().insert(reference, charge.clone());
     tracing::info!(invoice = id, cents, ?state, "THE PROVIDER HAS A NEW CHARGE");
     sleep(Duration::from_secs(1)).await;
     if id == "lost-answer" { Err(StatusCode::BAD_GATEWAY) } else { Ok(Json(charge)) }
@@ -87,9 +97,14 @@ async fn find(
     State(charges): State<Charges>,
     Path(reference): Path<String>,
 ) -> Json<Option<Charge>> {
-    Json(charges.lock().unwrap().get(&reference).copied())
+    Json(charges.lock().unwrap().get(&reference).cloned())
 }
 
 async fn renewals(Path(day): Path<u64>) -> Json<[Invoice; 2]> {
-    Json(["alice", "bob"].map(|user| Invoice { id: format!("{user}-{day}"), cents: 900 }))
+    Json(["alice", "bob"].map(|user| Invoice {
+        id: format!("{user}-{day}"),
+        customer: user.into(),
+        cents: 900,
+        declines: 0,
+    }))
 }

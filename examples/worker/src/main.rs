@@ -21,12 +21,17 @@ use crate::queue::Queue;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 struct Settings {
+    /// Differs between all services that share the provider account, and never changes.
+    shop: String,
     locks: Config,
     /// The server of the queue and of the records.
     redis_url: String,
     provider_url: String,
-    /// The longest time until a charge appears in the provider's search.
+    /// The longest time from the end of a request until its charge appears in the provider's
+    /// search. It includes the time that a request can wait inside the provider.
     provider_lag: Duration,
+    /// The first day of the nightly job, in days since 1970.
+    first_day: u64,
 }
 
 #[tokio::main]
@@ -36,10 +41,23 @@ async fn main() -> Result<(), BoxError> {
         return demo::run().await;
     }
     let variable = |name| env::var(name).map_err(|_| format!("set {name}, or pass --demo"));
+    let number = |name| {
+        let text = variable(name)?;
+        text.parse().map_err(|_| format!("{name} is {text:?}: set it to a whole number"))
+    };
+    // A date such as 20270110 would silently keep the nightly job from ever running.
+    let first_day = number("FIRST_DAY")?;
+    let today = renewals::today();
+    if first_day > today + 365 {
+        let advice = format!("count the days since 1970, which are {today} today");
+        return Err(format!("FIRST_DAY is {first_day}, over a year from now: {advice}").into());
+    }
     let settings = Settings {
+        shop: variable("SHOP")?,
         redis_url: variable("REDIS_URL")?,
         provider_url: variable("PROVIDER_URL")?,
-        provider_lag: Duration::from_secs(variable("PROVIDER_LAG_SECONDS")?.parse()?),
+        provider_lag: Duration::from_secs(number("PROVIDER_LAG_SECONDS")?),
+        first_day,
         locks: Config::from_env()?.build()?,
     };
     work(settings).await
@@ -52,15 +70,18 @@ async fn work(settings: Settings) -> Result<(), BoxError> {
     let queue = Queue::connect(&settings.redis_url).await?;
     let provider = Provider::new(settings.provider_url)?;
 
+    // The name is part of each reference. Without the shop, a rerun could find the charge that
+    // another shop has made for its own invoice with the same id.
+    let name = |work| format!("{}:{work}", settings.shop);
     // The records are kept forever, because a dead letter can be sent again at any time.
-    let invoices = Once::new("invoices", redlock.clone(), records.clone(), Duration::MAX)
+    let invoices = Once::new(&name("invoices"), redlock.clone(), records.clone(), Duration::MAX)
         .rerun_after(settings.provider_lag) // only safe with the lookup in `invoices::charge`
         .timeout(Duration::from_secs(60))
         .wait(Duration::from_secs(1)); // if another worker has the invoice, go on to the next one
     // With the default `wait`, the other workers wait for the job, and take it over after a crash.
     // A rerun without a delay is safe only because the job may be repeated.
-    let renewals =
-        Once::new("renewals", redlock.clone(), records, Duration::MAX).rerun_after(Duration::ZERO);
+    let renewals = Once::new(&name("renewals"), redlock.clone(), records, Duration::MAX)
+        .rerun_after(Duration::ZERO);
 
     let signal = tower_redlock::stop_signal()?;
     let stopping = CancellationToken::new();
@@ -73,7 +94,7 @@ async fn work(settings: Settings) -> Result<(), BoxError> {
     // A `select!` would drop a running charge at the signal, and leave its outcome unknown.
     tokio::join!(
         invoices::consume(&invoices, &queue, &provider, &stopping),
-        renewals::run_nightly(&renewals, &queue, &provider, &stopping),
+        renewals::run_nightly(&renewals, settings.first_day, &queue, &provider, &stopping),
         stop,
     );
     redlock.shutdown(Duration::from_secs(5)).await;

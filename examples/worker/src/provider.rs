@@ -9,13 +9,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Deserialize, Serialize)]
 pub struct Invoice {
     pub id: String,
+    pub customer: String,
     pub cents: u64,
+    /// How often the card was declined for this invoice. A higher number allows a new charge, so a
+    /// producer may raise it only after a worker has returned a decline.
+    #[serde(default)]
+    pub declines: u32,
 }
 
 /// `Once` stores this value as JSON, so later versions of the type have to read that JSON.
-#[derive(Clone, Copy, Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub struct Charge {
     pub state: State,
+    pub customer: String,
     pub cents: u64,
 }
 

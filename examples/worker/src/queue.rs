@@ -1,10 +1,11 @@
 //! A Redis Stream with a consumer group. Like any queue, it delivers a message at least once.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use redis::{Cmd, FromRedisValue, Value, cmd};
+use redis::{Cmd, FromRedisValue, RedisError, Value, cmd};
 
 use crate::BoxError;
 use crate::provider::Invoice;
@@ -27,7 +28,14 @@ pub struct Message {
 
 impl Message {
     pub fn invoice(&self) -> Option<Invoice> {
-        serde_json::from_slice(self.fields.get(b"invoice".as_slice())?).ok()
+        let json = self.fields.get(b"invoice".as_slice())?;
+        let invoice: Invoice = serde_json::from_slice(json).ok()?;
+        (!invoice.id.is_empty()).then_some(invoice)
+    }
+
+    /// Returns the key that exists while the message is postponed.
+    fn delay_key(&self) -> String {
+        format!("{STREAM}:postponed:{}", self.id)
     }
 }
 
@@ -38,13 +46,18 @@ pub struct Queue {
 impl Queue {
     pub async fn connect(url: &str) -> Result<Self, BoxError> {
         let pool = Pool::builder().build(RedisConnectionManager::new(url)?).await?;
+        let queue = Self { pool };
+        queue.create_group().await?;
+        Ok(queue)
+    }
+
+    async fn create_group(&self) -> Result<(), BoxError> {
         let mut create = cmd("XGROUP");
         create.arg(&["CREATE", STREAM, GROUP, "0", "MKSTREAM"]);
-        let created = create.exec_async(&mut *pool.get().await?).await;
-        match created {
+        match self.run(&create).await {
             // BUSYGROUP means that the group exists.
-            Err(error) if error.code() != Some("BUSYGROUP") => Err(error.into()),
-            _ => Ok(Self { pool }),
+            Err(error) if has_code(&error, "BUSYGROUP") => Ok(()),
+            created => created,
         }
     }
 
@@ -56,6 +69,18 @@ impl Queue {
     /// Returns at most one redelivered message and one new message, so that neither kind starves.
     /// `cursor` begins as `"0"`, and says where the search for unacknowledged messages continues.
     pub async fn fetch(&self, cursor: &mut String) -> Result<Vec<Message>, BoxError> {
+        match self.read(cursor).await {
+            // Deleting the stream also deletes its group, and a producer creates only the stream.
+            Err(error) if has_code(&error, "NOGROUP") => {
+                tracing::warn!("the consumer group of {STREAM} is gone: creating it again");
+                self.create_group().await?;
+                self.read(cursor).await
+            }
+            read => read,
+        }
+    }
+
+    async fn read(&self, cursor: &mut String) -> Result<Vec<Message>, BoxError> {
         let mut claim = cmd("XAUTOCLAIM");
         claim.arg(&[STREAM, GROUP, CONSUMER]).arg(REDELIVER_AFTER_MILLIS);
         claim.arg(&*cursor).arg(&["COUNT", "1"]);
@@ -70,6 +95,16 @@ impl Queue {
 
         let entries = redelivered.into_iter().chain(new).flatten();
         Ok(entries.map(|(id, fields)| Message { id, fields }).collect())
+    }
+
+    /// A stream has no delay for a single message, so a key that expires stands in for one.
+    pub async fn postpone(&self, message: &Message, delay: Duration) -> Result<(), BoxError> {
+        let millis = u64::try_from(delay.as_millis())?.max(1);
+        self.run(cmd("SET").arg(message.delay_key()).arg(&["", "PX"]).arg(millis)).await
+    }
+
+    pub async fn is_postponed(&self, message: &Message) -> Result<bool, BoxError> {
+        self.run(cmd("EXISTS").arg(message.delay_key())).await
     }
 
     /// Also deletes the message, because the stream has no other consumer group.
@@ -93,4 +128,8 @@ impl Queue {
         let mut connection = self.pool.get().await?;
         Ok(command.query_async(&mut *connection).await?)
     }
+}
+
+fn has_code(error: &BoxError, code: &str) -> bool {
+    error.downcast_ref::<RedisError>().is_some_and(|error| error.code() == Some(code))
 }

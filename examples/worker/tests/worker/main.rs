@@ -2,6 +2,7 @@
 
 #![cfg(unix)]
 
+mod lasting_failures;
 mod messages;
 mod provider;
 mod shop;

@@ -21,13 +21,20 @@ pub enum Step {
 
 #[derive(Default)]
 pub struct Books {
-    /// Each has the fields `reference`, `id`, `cents` and `state`.
+    /// Each has the fields `reference`, `id`, `customer`, `cents` and `state`.
     pub charges: Vec<Value>,
     pub lookups: usize,
     pub fails_lookups: bool,
+    /// The number of requests for the invoice `rejected` that have got a 422.
+    pub rejections: usize,
+    pub accepts_rejected: bool,
+    /// The day on which the test began, in days since 1970.
+    pub today: u64,
+    /// The day whose renewals get a 500.
+    pub failing_day: Option<u64>,
     /// The worker and the day of each run of the nightly job.
     pub job_runs: Vec<(usize, u64)>,
-    /// The invoices of the first day that a job asks for.
+    /// The invoices of each day.
     pub renewals: Vec<Value>,
     /// The next request that reaches this step waits for `release`.
     pub holds: Option<Step>,
@@ -82,16 +89,26 @@ impl Provider {
     }
 }
 
-/// The invoices `declined`, `pending` and `lost-answer` do what their ids say. All others are paid.
+/// The invoices `declined`, `pending`, `rejected` and `lost-answer` do what their ids say. All
+/// others are paid.
 async fn charge(
     State(provider): State<Provider>,
     Path((worker, reference)): Path<(usize, String)>,
     Json(invoice): Json<Value>,
 ) -> Result<Json<Value>, StatusCode> {
     let id = invoice["id"].as_str().unwrap();
+    if id == "rejected" && !provider.books().accepts_rejected {
+        provider.books().rejections += 1;
+        return Err(StatusCode::UNPROCESSABLE_ENTITY);
+    }
     let state = if ["declined", "pending"].contains(&id) { id } else { "paid" };
-    let charge =
-        json!({ "reference": reference, "id": id, "cents": invoice["cents"], "state": state });
+    let charge = json!({
+        "reference": reference,
+        "id": id,
+        "customer": invoice["customer"],
+        "cents": invoice["cents"],
+        "state": state,
+    });
     provider.pass(Step::BeforeCharge, worker).await;
     provider.books().charges.push(charge.clone());
     provider.pass(Step::AfterCharge, worker).await;
@@ -113,12 +130,15 @@ async fn find(
 async fn renewals(
     State(provider): State<Provider>,
     Path((worker, day)): Path<(usize, u64)>,
-) -> Json<Vec<Value>> {
+) -> Result<Json<Vec<Value>>, StatusCode> {
     // A test that runs past midnight ignores the job of the next day.
-    if provider.books().job_runs.first().is_some_and(|(_, first)| *first != day) {
-        return Json(Vec::new());
+    if day > provider.books().today {
+        return Ok(Json(Vec::new()));
     }
     provider.books().job_runs.push((worker, day));
+    if provider.books().failing_day == Some(day) {
+        return Err(StatusCode::INTERNAL_SERVER_ERROR);
+    }
     provider.pass(Step::Renewals, worker).await;
-    Json(provider.books().renewals.clone())
+    Ok(Json(provider.books().renewals.clone()))
 }

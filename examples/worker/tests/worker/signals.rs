@@ -58,7 +58,8 @@ async fn after_sigterm_a_worker_finishes_its_charge_and_acknowledges_it() {
 async fn shop_with_a_held_job() -> Shop {
     let shop = Shop::start().await;
     shop.provider.books().holds = Some(Step::Renewals);
-    shop.provider.books().renewals = ["a", "b"].map(|id| json!({ "id": id, "cents": 900 })).into();
+    shop.provider.books().renewals =
+        ["a", "b"].map(|id| json!({ "id": id, "customer": id, "cents": 900 })).into();
     shop
 }
 
