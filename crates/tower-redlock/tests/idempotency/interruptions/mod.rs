@@ -14,6 +14,7 @@ mod lost_locks;
 mod operator_steps;
 mod outages;
 mod recovery_task;
+mod rerun_delays;
 mod slow_removals;
 
 use axum::response::Response;
