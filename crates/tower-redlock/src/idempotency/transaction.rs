@@ -21,20 +21,20 @@ impl PendingRecord {
     /// Saves the response in the handler's own transaction, so that the work and its record are
     /// committed together. Commit the transaction, and then return the response that this method
     /// returns. The layer then writes nothing more, whatever the status is, and regardless of
-    /// `begin_work` and `record_if`.
+    /// `run`, `begin_work` and `record_if`.
     ///
     /// The transaction must be in the same database as the layer's
-    /// [`SqlRecords`](super::SqlRecords), because this method writes to the table of that store. It
-    /// does not work with any other store.
+    /// [`SqlRecords`](crate::records::SqlRecords), because this method writes to the table of that
+    /// store. It does not work with any other store.
     ///
     /// If the handler does all of its work in this transaction, the work is done exactly once. Set
     /// the handler up as follows:
     ///
-    /// - Set [`safe_to_repeat`](super::IdempotencyLayer::safe_to_repeat). A request without a record has done
-    ///   no work, so its retry can safely run the handler. In a running service, set this policy
-    ///   last: after all instances use `save_in`, and after you have reconciled the requests that
-    ///   were interrupted before then. The work of those requests may be done, and a retry would
-    ///   repeat it.
+    /// - Set [`safe_to_repeat`](super::IdempotencyLayer::safe_to_repeat). A request without a
+    ///   record has done no work, so its retry can safely run the handler. In a running service,
+    ///   set this policy last: after all instances use `save_in`, and after you have reconciled the
+    ///   requests that were interrupted before then. The work of those requests may be done, and a
+    ///   retry would repeat it.
     /// - If the transaction fails, [discard](Self::discard) the error response, so that the client
     ///   can retry. This is safe even if the commit has succeeded although it returned an error:
     ///   the committed record stays, and the retry gets the stored response.
