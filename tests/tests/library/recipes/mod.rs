@@ -1,4 +1,4 @@
-//! The recipes of the manual that need no HTTP, as they are printed, with work that fails, panics
+//! The recipes of the manual for locks and jobs, as they are printed, with work that fails, panics
 //! or hangs.
 //!
 //! Each test runs all its tasks on one thread, so the work and the log are thread-local.
@@ -12,7 +12,9 @@ mod blocking_leader;
 mod blocking_report;
 mod election;
 mod jobs;
+mod jobs_with_once;
 mod permits;
+mod workers;
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;

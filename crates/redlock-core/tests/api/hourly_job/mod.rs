@@ -1,4 +1,4 @@
-//! The recipe of `docs/once/scheduled-jobs.md#an-hourly-job-on-any-instance`.
+//! The hourly job in the API docs of `LockRequest::min_hold`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 const PERIOD: Duration = Duration::from_hours(1);
 const HOLD: Duration = Duration::from_mins(55);
 
-// A test of `redlock-tests` keeps this file equal to the guide.
+// A test of `redlock-tests` keeps this file equal to the API docs.
 include!("printed.rs");
 
 static BEGUN: AtomicU32 = AtomicU32::new(0);
