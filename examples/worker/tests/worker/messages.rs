@@ -21,7 +21,7 @@ async fn two_workers_charge_each_invoice_once_although_it_is_sent_three_times() 
             shop.send(id, 500).await;
         }
     }
-    shop.all_acknowledged().await;
+    shop.redeliver_until("all acknowledgements", async || shop.queued().await == 0).await;
 
     assert_eq!(shop.provider.charged(), ids);
     assert_eq!(shop.dead_letters().await, 0);
