@@ -1,7 +1,6 @@
 #![doc = include_str!("../README.md")]
 #![allow(clippy::test_attr_in_doctest, reason = "`test_harness` runs the test of the README")]
 
-mod ages;
 mod faults;
 mod keys;
 mod progress;

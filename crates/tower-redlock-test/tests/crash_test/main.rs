@@ -7,6 +7,7 @@ mod max_faults;
 mod progress;
 mod real_calls;
 mod reports;
+mod rerun_delays;
 mod unusual_services;
 mod wrong_handlers;
 mod wrong_shops;
