@@ -13,6 +13,8 @@ use rustix::process::Signal;
 pub(crate) const USAGE: u8 = 64;
 /// An id is not that of an unfinished request (`EX_DATAERR`).
 pub(crate) const NO_REQUEST: u8 = 65;
+/// The key of `redlock once` was interrupted (`EX_DATAERR`).
+pub(crate) const INTERRUPTED: u8 = 65;
 /// No majority of the lock servers votes (`EX_UNAVAILABLE`).
 pub(crate) const UNAVAILABLE: u8 = 69;
 /// The lock was lost, and the command was stopped (`EX_SOFTWARE`).
@@ -109,13 +111,19 @@ fn hide_text(error: &mut clap::Error) -> &'static str {
 
 impl From<LockError> for Failure {
     fn from(error: LockError) -> Self {
+        Self::from(&error)
+    }
+}
+
+impl From<&LockError> for Failure {
+    fn from(error: &LockError) -> Self {
         let code = match error.kind() {
             ErrorKind::Contended => LOCKED,
             ErrorKind::Invalid => USAGE,
             ErrorKind::Lost => LOST,
             _ => UNAVAILABLE,
         };
-        Self::new(code, describe(&error))
+        Self::new(code, describe(error))
     }
 }
 

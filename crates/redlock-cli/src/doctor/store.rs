@@ -9,7 +9,7 @@ use tower_redlock::__private::RedisRecordsExt;
 
 use super::records::{self, MAX_COUNTED, Unfinished};
 use crate::failure::Failure;
-use crate::records::{Backend, StoreOptions, VARIABLE};
+use crate::records::{Backend, NO_FILE, StoreOptions, VARIABLE, lacks_table};
 use crate::servers::Servers;
 
 /// How long `doctor` waits in total to connect to the store, diagnose it and list its requests. That
@@ -17,12 +17,20 @@ use crate::servers::Servers;
 /// shorter than the deadline of `redlock records`, whose error advises an option that `doctor` lacks.
 const TOTAL_WAIT: Duration = Duration::from_secs(9);
 
+const ACCEPTED: &str = "`redlock once` accepts this store";
+const NO_TABLE: &str = "`redlock once` creates the missing table, if its user may create tables";
+
+/// The name of the finding of `diagnose` for a Redis that reports no append-only file.
+const WITHOUT_FILE: &str = "records without an append-only file";
+
 /// What `doctor` has learned about the store within [`TOTAL_WAIT`].
 #[derive(Debug, Default)]
 pub(crate) struct NamedStore {
     name: Option<String>,
     unfinished: Option<Unfinished>,
     warnings: Vec<String>,
+    /// Whether `redlock once` accepts the store, as a sentence. `None` if that is unknown.
+    verdict_of_once: Option<&'static str>,
 }
 
 /// Returns `None` if the variable names no store.
@@ -33,13 +41,18 @@ pub(crate) async fn examine_store(servers: &Servers) -> Option<NamedStore> {
         return None;
     }
     let cause = match timeout(TOTAL_WAIT, Box::pin(found.read(&options, servers))).await {
-        Ok(read) => read.err().map(|failure| failure.message.replace('\n', ". ")),
+        Ok(Ok(())) => None,
+        Ok(Err(failure)) => {
+            found.verdict_of_once = lacks_table(&failure).then_some(NO_TABLE);
+            Some(failure.message.replace('\n', ". "))
+        }
         Err(_) => Some(format!(
             "no answer within {TOTAL_WAIT:?}. Check that the store runs, and that {VARIABLE} has \
              the URL that your service uses"
         )),
     };
     found.warnings.extend(cause);
+    found.verdict_of_once = options.refusal_of_jobs().or(found.verdict_of_once);
     Some(found)
 }
 
@@ -49,11 +62,17 @@ impl NamedStore {
         self.name = Some(store.to_string());
         match &store.records {
             Backend::Redis(records) => {
-                self.warnings
-                    .extend(records.diagnose().await.into_iter().map(|(_, warning)| warning));
+                let findings = records.diagnose().await;
+                let lacks_file = findings.iter().any(|(name, _)| *name == WITHOUT_FILE);
+                self.verdict_of_once = if lacks_file {
+                    Some(NO_FILE)
+                } else {
+                    findings.is_empty().then_some(ACCEPTED)
+                };
+                self.warnings.extend(findings.into_iter().map(|(_, warning)| warning));
             }
             #[cfg(feature = "sql")]
-            Backend::Sql(_) => {}
+            Backend::Sql(_) => self.verdict_of_once = Some(ACCEPTED),
         }
         let unfinished = Unfinished::of(&store.list(MAX_COUNTED).await?);
         self.unfinished = Some(unfinished);
@@ -68,6 +87,7 @@ impl NamedStore {
             self.unfinished.map(|found| format!("  Unfinished requests: {}.\n", found.count())),
         );
         text.extend(self.warnings.iter().map(|warning| format!("  Warning: {warning}\n")));
+        text.extend(self.verdict_of_once.map(|verdict| format!("  {verdict}.\n")));
         text
     }
 
@@ -76,6 +96,7 @@ impl NamedStore {
             "name": self.name,
             "unfinished_requests": self.unfinished.map(records::json),
             "warnings": self.warnings,
+            "once": self.verdict_of_once,
         })
     }
 }
