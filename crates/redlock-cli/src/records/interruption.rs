@@ -1,5 +1,5 @@
-//! Catches the signals that end `settle`. The command then stops between two requests, so that it
-//! can report each request that it has settled.
+//! Catches the signals that end `settle`. The command then stops between two records, so that it
+//! can report each record that it has settled.
 //!
 //! A write to a full pipe blocks the command's thread, which then never acts on a signal. So a
 //! watchdog thread ends the process if the process is still running long after a signal.
@@ -21,7 +21,7 @@ use crate::report::print_message;
 /// Ctrl-C arrives twice: from the terminal, and from `timeout`.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
 
-/// The time after a signal to finish the current request and print the results. It is longer than
+/// The time after a signal to finish the current record and print the results. It is longer than
 /// the wait for a store that does not answer.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -68,16 +68,16 @@ impl Interruption {
         self.received.load(Ordering::SeqCst).try_into().ok().filter(|signal| *signal != 0)
     }
 
-    pub(super) fn add_settled(&self, request: Name) {
-        self.settled.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+    pub(super) fn add_settled(&self, record: Name) {
+        self.settled.lock().unwrap_or_else(PoisonError::into_inner).push(record);
     }
 
-    /// Names the settled requests on standard error. Call it if the results that were printed on
+    /// Names the settled records on standard error. Call it if the results that were printed on
     /// standard output may not have reached the user.
     pub(super) fn print_settled(&self) {
         let settled = mem::take(&mut *self.settled.lock().unwrap_or_else(PoisonError::into_inner));
-        for request in settled {
-            print_message(&format!("{request} is settled"));
+        for record in settled {
+            print_message(&format!("{record} is settled"));
         }
     }
 

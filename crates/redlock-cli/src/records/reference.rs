@@ -1,4 +1,4 @@
-//! Finds the request that an id or a reference names. A reference is the first half of an id. A
+//! Finds the record that an id or a reference names. A reference is the first half of an id. A
 //! handler sends the reference to the payment provider, so the provider's data is where an operator
 //! finds it.
 
@@ -14,7 +14,7 @@ use crate::failure::Failure;
 
 const DIGITS: usize = 32;
 
-/// The end of the answer for a name that is invalid or finds no request. An operator often has only
+/// The end of the answer for a name that is invalid or finds no record. An operator often has only
 /// the key of a client. Many such keys have 32 or 64 digits too, so the operator can take that
 /// answer for the state of the client's request.
 const NOT_A_KEY: &str = "A client's idempotency key is neither an id nor a reference: \
@@ -82,7 +82,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// An id or a reference that the operator has given, and the ids of the requests that match it.
+/// An id or a reference that the operator has given, and the ids of the records that match it.
 #[derive(Debug)]
 pub(super) struct Named {
     pub(super) name: Name,
@@ -90,19 +90,19 @@ pub(super) struct Named {
 }
 
 impl Named {
-    /// Returns the id of the request. Fails if the name matches no request, or several requests.
+    /// Returns the id of the record. Fails if the name matches no record, or several records.
     /// The error consists of a word that names the state in the JSON output, and a sentence for the
     /// text output.
     pub(super) fn id(&self, store: &Store) -> Result<RecordId, (&'static str, String)> {
         let name = self.name;
         match &*self.ids {
             [id] => Ok(*id),
-            // The reference may belong to a finished request. Only unfinished requests can be
+            // The reference may belong to a finished record. Only unfinished records can be
             // listed, so a finished one is found only by its whole id.
             [] => Err((
                 UNMATCHED,
                 format!(
-                    "{name} matches no unfinished request in {store}: the request may have \
+                    "{name} matches no unfinished record in {store}: its work may have \
                      finished. {NOT_A_KEY}"
                 ),
             )),
@@ -110,7 +110,7 @@ impl Named {
                 let ids = ids.iter().map(RecordId::to_string).collect::<Vec<_>>().join(", ");
                 Err((
                     "ambiguous",
-                    format!("{name} matches several unfinished requests: use one of the ids {ids}"),
+                    format!("{name} matches several unfinished records: use one of the ids {ids}"),
                 ))
             }
         }
@@ -122,10 +122,10 @@ impl Named {
     }
 }
 
-/// The state that is reported for a reference that matches the id of no unfinished request.
+/// The state that is reported for a reference that matches the id of no unfinished record.
 pub(super) const UNMATCHED: &str = "unmatched";
 
-/// The ids of all unfinished requests, by their references.
+/// The ids of all unfinished records, by their references.
 pub(super) struct Resolver(HashMap<u128, Vec<RecordId>>);
 
 impl Resolver {

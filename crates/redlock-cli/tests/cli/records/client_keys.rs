@@ -63,7 +63,7 @@ async fn the_commands_of_the_guide_lead_from_a_key_to_a_paid_or_an_interrupted_p
         let events = in_shell(&search, &shop, &log).await.stdout;
         let of_ann = events.lines().find(|line| line.ends_with(" caller=ann")).unwrap();
         let found = &of_ann.split_once(" id=").unwrap().1[..64];
-        let show = printed("redlock records show").replace("3f9c…", found);
+        let show = printed("redlock records show 3f9c…").replace("3f9c…", found);
         let shown = in_shell(&show, &shop, &log).await;
 
         assert_eq!(events.lines().count(), 2, "{events}");

@@ -33,6 +33,7 @@ async fn a_further_column_stops_the_whole_file_whatever_it_says() {
         (NOT_DONE, format!("{listed}  paid 3h ago")),
         (NOT_DONE, listed.replace("  latest", "  paid  latest")),
         (DONE, format!("{id}\tcanceled")),
+        (DONE, format!("\u{feff}{id}\tcanceled")),
         (DONE, format!("{id} {first}")),
     ] {
         let told = records(&shop.fleet, "", command, format!("{first}\r\n{line}\r\n")).await;
@@ -63,7 +64,11 @@ async fn the_lines_of_list_are_read_as_it_prints_them() {
 #[tokio::test]
 async fn a_column_of_ids_is_read_however_it_was_saved() {
     let shop = Shop::start(Safety::Guarded).await;
-    let formats: [fn(&str, &str) -> Vec<u8>; 7] = [
+    let formats: [fn(&str, &str) -> Vec<u8>; 10] = [
+        // These three are files that `cat` has joined.
+        |one, two| format!("\u{feff}{one}\r\n\u{feff}\u{feff}{two}\r\n").into(),
+        |one, two| format!("\u{feff}{one}\u{feff}{two}").into(),
+        |one, two| utf_16(&format!("\u{feff}{one}\r\n\u{feff}{two}\r\n"), u16::to_le_bytes),
         |one, two| format!("\u{feff}{one}\r\n{two}").into(),
         |one, two| utf_16(&format!("\u{feff}{one}\r\n{two}\r\n"), u16::to_le_bytes),
         |one, two| utf_16(&format!("\u{feff}{one}\n{two}\n"), u16::to_be_bytes),

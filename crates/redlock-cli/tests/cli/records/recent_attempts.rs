@@ -1,4 +1,4 @@
-//! The time of the latest attempt, and `settle --not-done --older-than`.
+//! The time of the latest attempt, and `settle --older-than`.
 
 use http::request::Parts;
 use redlock_core::config::Safety;
@@ -128,13 +128,50 @@ async fn older_than_refuses_a_unit_that_may_mean_minutes_or_months() {
 }
 
 #[tokio::test]
-async fn done_settles_a_recent_attempt_without_a_warning_and_takes_no_older_than() {
+async fn done_with_a_2xx_settles_a_recent_attempt_unless_it_has_older_than() {
     let shop = Shop::start(Safety::Guarded).await;
     let id = plant(&shop.store, 1, attempt(0)).await;
-    assert_eq!(shop.run(&["settle", "--done", "--older-than", "1h", &id]).await.code, Some(64));
+    assert_eq!(shop.run(&["settle", "--done", "--older-than", "1h", &id]).await.code, Some(75));
     let told = shop.run(&["settle", "--done", "--json", &id]).await;
     assert_eq!(told.code, Some(0), "{told:?}");
     assert_eq!(told.stderr, "", "{told:?}");
+}
+
+/// The retry of 8 minutes ago may have paid.
+#[tokio::test]
+async fn done_with_a_status_outside_of_2xx_obeys_older_than_and_its_default() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let retried = attempt(HOUR).with_latest_at(Some(now() - 8 * 60));
+
+    for (number, status) in ["303", "402", "500"].into_iter().enumerate() {
+        let old = plant(&shop.store, 2 * number, attempt(25 * 60)).await;
+        let recent = plant(&shop.store, 2 * number + 1, retried).await;
+        let settle = async |more: &[&str]| {
+            results(
+                &shop
+                    .run(&[&["settle", "--done", "--json", "--status", status], more].concat())
+                    .await,
+            )
+        };
+
+        assert_eq!(settle(&["--older-than", "1h", &old]).await, ["recent"]);
+        assert_eq!(settle(&[&old, &recent]).await, ["settled", "recent"]);
+        assert_eq!(settle(&["--older-than", "5m", &recent]).await, ["settled"]);
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_never_names_an_age_that_older_than_allows() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let id = plant(&shop.store, 1, attempt(0)).await;
+
+    eventually(HANG, "an old attempt", async || {
+        let told = shop.run(&["settle", "--not-done", "--older-than", "1s", &id]).await;
+        let is_settled = told.code == Some(0);
+        assert!(is_settled || told.stdout.contains("only 0s ago"), "{told:?}");
+        is_settled
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,15 +1,21 @@
 //! The records of `Once`, and the labels that say what a record is.
 
-use std::path::Path;
+mod last_release;
+mod runs;
+mod values;
+
 use std::time::Duration;
 
 use redlock_core::config::Safety;
-use redlock_tests::{HANG, Postgres, eventually};
+use redlock_tests::{HANG, eventually};
 use tower_redlock::once::{Error, ErrorKind, Once};
 use tower_redlock::records::{Label, RecordStore};
 
-use super::{HOUR, PREFIX, Shop, attempt, plant, records, results, table};
-use crate::{Ended, ended, program_started_by};
+use super::{HOUR, Shop, attempt, plant, records, results};
+use crate::Ended;
+
+/// The input of the calls.
+const CENTS: u64 = 500;
 
 fn invoices<S: RecordStore>(shop: &Shop, store: S) -> Once {
     Once::new("invoices", shop.redlock.clone(), store, Duration::from_hours(1))
@@ -18,7 +24,7 @@ fn invoices<S: RecordStore>(shop: &Shop, store: S) -> Once {
 /// Leaves an interrupted call, and returns its id once its lock is free.
 async fn interrupt(shop: &Shop, invoices: &Once, key: &str) -> String {
     let failed =
-        invoices.run::<u8, _>(key, (), async |_| Err("no answer".into())).await.unwrap_err();
+        invoices.run::<u8, _>(key, CENTS, async |_| Err("no answer".into())).await.unwrap_err();
     eventually(HANG, "the release", async || {
         shop.fleet[0].keys().await.iter().all(|key| !key.contains("idempotency:"))
     })
@@ -27,7 +33,7 @@ async fn interrupt(shop: &Shop, invoices: &Once, key: &str) -> String {
 }
 
 async fn call(invoices: &Once, key: &str) -> Result<u8, ErrorKind> {
-    invoices.run(key, (), async |_| Ok(7)).await.map_err(|error: Error| error.kind())
+    invoices.run(key, CENTS, async |_| Ok(7)).await.map_err(|error: Error| error.kind())
 }
 
 /// Repeats `settle --not-done` until the attempt is older than a second.
@@ -56,7 +62,7 @@ async fn a_call_is_shown_and_settled_by_its_name_and_key() {
     assert_eq!(call(&invoices, "42").await, Err(ErrorKind::AlreadyDone));
     assert_eq!(call(&invoices, "-1 ü").await, Ok(7));
     let finished = shop.run(&["show", "--once", "invoices", "-1 ü"]).await.stdout;
-    assert!(finished.contains("retries get the stored value"), "{finished}");
+    assert!(finished.contains("later calls get the stored value"), "{finished}");
 }
 
 #[tokio::test]
@@ -91,6 +97,7 @@ async fn no_label_adds_a_line_or_a_column_to_a_list_that_is_piped_into_settle() 
         "\" paid, \"\\".to_owned(),
         "label: \"a\" latest attempt: unknown".to_owned(),
         "\u{1b}[2J\u{2028}\u{202e}\u{a0}\0".to_owned(),
+        format!("\u{feff}{other}\u{feff}"),
         "€".repeat(500),
     ];
     for (number, label) in labels.iter().enumerate() {
@@ -109,43 +116,52 @@ async fn no_label_adds_a_line_or_a_column_to_a_list_that_is_piped_into_settle() 
     assert!(!listed.contains(['\u{1b}', '\u{2028}', '\u{202e}', '\r']), "{listed:?}");
     assert_eq!(json["requests"][0]["label"], labels[0]);
     assert_eq!(with_column.code, Some(64), "{with_column:?}");
-    assert_eq!(results(&settled), ["settled"; 6], "{settled:?}");
+    assert_eq!(results(&settled), ["settled"; 7], "{settled:?}");
     assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 1);
 }
 
-async fn check_the_released_cli(shop: &Shop, store: impl RecordStore, url: &str) {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
-    let program = target.join("released/debug/redlock");
-    assert!(program.exists(), "{} is missing: run scripts/build-released", program.display());
-    let released = async |arguments: &[&str]| {
-        let arguments = [&["records"], arguments].concat();
-        let mut command = program_started_by(&program, &["env"], &shop.fleet, &arguments);
-        command.env("REDLOCK_KEY_PREFIX", PREFIX).env("IDEMPOTENCY_STORE", url);
-        ended(command).await
-    };
-    let invoices = invoices(shop, store);
-    let paid = interrupt(shop, &invoices, "paid").await;
-    let unpaid = interrupt(shop, &invoices, "unpaid").await;
+#[tokio::test]
+async fn a_call_is_never_described_as_a_request_or_by_a_status() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let invoices = invoices(&shop, shop.store.clone());
+    call(&invoices, "ran").await.unwrap();
+    interrupt(&shop, &invoices, "done").await;
+    interrupt(&shop, &invoices, "value").await;
+    runs::crash(&shop.store, "failed", HOUR, runs::FIRST_RUN).await;
+    runs::crash(&shop.store, "undone", HOUR, runs::FIRST_RUN).await;
 
-    let listed = released(&["list"]).await;
-    let done = released(&["settle", "--done", &paid]).await;
-    settle_as_not_done(async |settle| released(&[settle, &[&unpaid]].concat()).await).await;
+    for (command, expected) in [
+        ("list", "4 unfinished calls in"),
+        ("show --once invoices done", "is unfinished"),
+        ("show --once invoices ran", "get the stored value"),
+        ("settle --done --once invoices ran", "get the stored value (unchanged)"),
+        ("settle --not-done --yes --once invoices done", "may have ended only"),
+        ("settle --done --once invoices done", "is settled as done"),
+        ("show --once invoices done", "has finished without a value"),
+        ("settle --done --value 7 --once invoices value", "get the value"),
+        ("settle --done --status 402 --once invoices failed", "is settled as done"),
+        ("show --once invoices failed", "was settled as failed"),
+        ("list", "1 unfinished call in"),
+        ("settle --not-done --yes --once invoices undone", "the next call with this key"),
+        ("show --once invoices undone", "has no record"),
+        ("list", "0 unfinished records in"),
+    ] {
+        let told = shop.run(&command.split(' ').collect::<Vec<_>>()).await;
 
-    assert_eq!(listed.code, Some(0), "{listed:?}");
-    assert!(listed.stdout.contains(&paid) && listed.stdout.contains(&unpaid), "{listed:?}");
-    assert_eq!(done.code, Some(0), "{done:?}");
-    assert_eq!(call(&invoices, "paid").await, Err(ErrorKind::AlreadyDone));
-    assert_eq!(call(&invoices, "unpaid").await, Ok(7));
-    assert_eq!(released(&["show", "--json", &unpaid]).await.json()["state"], "finished");
+        let text = told.stdout + &told.stderr;
+        assert!(text.contains(expected), "{command}: {text}");
+        assert!(!text.contains("request") && !text.contains("status"), "{command}: {text}");
+    }
 }
 
 #[tokio::test]
-#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
-async fn the_last_release_lists_and_settles_records_with_labels() {
+async fn list_counts_requests_and_calls_separately() {
     let shop = Shop::start(Safety::Guarded).await;
-    let postgres = Postgres::start();
-    let url = postgres.url("postgres");
+    plant(&shop.store, 1, attempt(HOUR)).await;
+    plant(&shop.store, 2, attempt(HOUR)).await;
+    runs::crash(&shop.store, "42", HOUR, runs::FIRST_RUN).await;
 
-    Box::pin(check_the_released_cli(&shop, shop.store.clone(), "")).await;
-    Box::pin(check_the_released_cli(&shop, table(&url).await, &url)).await;
+    let listed = shop.run(&["list"]).await;
+
+    assert!(listed.stderr.contains("2 unfinished requests and 1 unfinished call in"), "{listed:?}");
 }
