@@ -28,7 +28,9 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes
         return Err(format!("`{name}` can't be read back from its JSON"));
     };
     // `T` need not implement `PartialEq`, so compare the variants, and the JSON of both values.
-    let is_same_variant = discriminant(&read) == discriminant(value);
+    // A `Cow` is always read back as `Owned`, which does not change its value.
+    let is_cow = name.starts_with("alloc::borrow::Cow<");
+    let is_same_variant = is_cow || discriminant(&read) == discriminant(value);
     let is_same_json = serde_json::to_vec(&read).is_ok_and(|again| has_same_bytes(&json, &again));
     if !(is_same_variant && is_same_json) {
         return Err(format!("`{name}` would be read back from its JSON as another value"));
