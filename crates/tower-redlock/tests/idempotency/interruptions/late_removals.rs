@@ -76,7 +76,7 @@ impl RecordStore for Stalling {
 }
 
 fn process(cluster: &Cluster) -> Redlock {
-    cluster.redlock_with(|config| config.safety(Safety::Plain).ttl(TTL)).unwrap()
+    cluster.redlock_with(|config| config.safety(Safety::Plain).ttl(TTL).max_ttl(TTL)).unwrap()
 }
 
 /// Lets the holder lose its lock while it stores its attempt.

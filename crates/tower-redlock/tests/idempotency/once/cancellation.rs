@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::once::{ErrorKind, Failure, not_done};
 use tower_redlock::records::{RecordId, RecordStore};
 
-use super::{DAY, Provider, SECOND, TTL, in_memory, invoices, kind};
+use super::{DAY, LOCK_TTL, Provider, SECOND, in_memory, invoices, kind};
 use crate::Store;
 use crate::test_store::{Call, Observed, Observer};
 
@@ -58,6 +58,10 @@ async fn a_call_that_is_dropped_at_any_moment_leaves_a_record_that_matches_its_w
             });
 
             let Err(_dropped) = timeout(Duration::from_millis(millis), call).await else { break };
+            if stage == Stage::Working {
+                // A sleep needs much less CPU time than a call that waits for the kept key.
+                sleep(LOCK_TTL).await;
+            }
             let next = invoices.run(1, (), async |_| Ok("second".to_owned())).await;
 
             let expected = match stage {
@@ -84,7 +88,11 @@ async fn work_that_hangs_is_cancelled_after_five_minutes() {
     let next = invoices.run(1, (), |_| provider.charge()).await;
 
     provider.gate.dropped().await;
-    assert_eq!(began.elapsed().as_secs(), 300);
+    assert_eq!(
+        began.elapsed().as_secs(),
+        300 + 10,
+        "the timeout, and one `ttl` for the work to end"
+    );
     assert_eq!([error.kind(), kind(next)], [ErrorKind::OutcomeUnknown; 2]);
     assert_eq!(error.source().unwrap().to_string(), "the run has reached its `timeout` of 300s");
 }
@@ -107,9 +115,9 @@ async fn the_timeout_does_not_include_the_wait_for_another_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
+async fn an_immediate_rerun_waits_until_the_lock_of_the_interrupted_run_has_expired() {
     let (job, _) = in_memory();
-    let job = job.rerun_after(Duration::ZERO).timeout(5 * SECOND).wait(2 * TTL);
+    let job = job.rerun_after(Duration::ZERO).timeout(5 * SECOND).wait(2 * LOCK_TTL);
     let hang = async |_| pending::<Result<bool, Failure>>().await;
     let wait_of_rerun = async |key| {
         let began = Instant::now();
@@ -118,13 +126,16 @@ async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
     };
 
     job.run("timed out", (), hang).await.unwrap_err();
-    assert!(wait_of_rerun("timed out").await >= TTL - SECOND);
+    assert!(
+        wait_of_rerun("timed out").await >= LOCK_TTL - 11 * SECOND,
+        "the call has waited for 10"
+    );
 
     timeout(SECOND, job.run("dropped", (), hang)).await.unwrap_err();
-    assert!(wait_of_rerun("dropped").await >= TTL - SECOND);
+    assert!(wait_of_rerun("dropped").await >= LOCK_TTL - SECOND);
 
     job.run::<bool, _>("failed", (), async |_| Err("no answer".into())).await.unwrap_err();
-    assert!(wait_of_rerun("failed").await < SECOND);
+    assert!(wait_of_rerun("failed").await >= LOCK_TTL - SECOND);
 
     let in_task = job.clone();
     let beside_a_panic = async move {
@@ -138,7 +149,22 @@ async fn a_rerun_waits_one_ttl_after_cancelled_work_but_not_after_an_error() {
         }
     };
     assert!(tokio::spawn(beside_a_panic).await.unwrap_err().is_panic());
-    assert!(wait_of_rerun("beside a panic").await >= TTL - SECOND);
+    assert!(wait_of_rerun("beside a panic").await >= LOCK_TTL - SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_an_error_the_key_is_free_at_once_unless_a_rerun_is_due_within_the_ttl() {
+    for delay in [LOCK_TTL, Duration::MAX] {
+        let (invoices, _) = in_memory();
+        let invoices = invoices.rerun_after(delay);
+        let provider = Provider::default();
+        let began = Instant::now();
+
+        invoices.run(1, (), |_| provider.charge_and_fail()).await.unwrap_err();
+        invoices.settle(1, &1).await.unwrap();
+
+        assert!(began.elapsed() < SECOND, "{delay:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +198,7 @@ async fn a_process_that_resumes_after_its_lock_was_taken_does_not_go_on_to_charg
         }
 
         cluster.server(0).pause();
-        sleep(2 * TTL).await;
+        sleep(2 * LOCK_TTL).await;
         cluster.server(0).resume();
         let taken_over = other.run(1, (), |_| provider.charge()).await;
         provider.gate.open();

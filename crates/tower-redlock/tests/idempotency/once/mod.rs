@@ -1,12 +1,22 @@
 //! `Once`, which runs a queue message or a scheduled job once. The `worker` example tests it with real
 //! processes and signals.
 
+mod backoff;
+mod by_key;
 mod cancellation;
+mod inputs;
+mod last_statements;
 mod nested_calls;
 mod outages;
+#[cfg(all(feature = "metrics", feature = "sqlite"))]
+mod overdue;
+mod processes;
+mod races;
 mod recovery;
 mod reruns;
 mod shutdown;
+#[cfg(all(unix, feature = "serve"))]
+mod signals;
 mod states;
 mod telemetry;
 mod values;
@@ -17,16 +27,17 @@ use std::time::{Duration, SystemTime};
 
 use redlock_core::Redlock;
 use tower_redlock::once::{Error, ErrorKind, Failure, Once};
-use tower_redlock::records::{Attempt, Existing, RecordId, RecordStore, WriteResult};
+use tower_redlock::records::{Attempt, RecordId, RecordStore};
 
 use crate::Store;
 use crate::support::Gate;
 
 const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
 const DAY: Duration = Duration::from_hours(24);
 
-/// The default TTL of a lock.
-const TTL: Duration = Duration::from_secs(10);
+/// The TTL of the lock of a call, with the default configuration.
+const LOCK_TTL: Duration = Duration::from_secs(30);
 
 fn invoices<S: RecordStore>(redlock: &Redlock, store: &Arc<S>) -> Once {
     Once::new("invoices", redlock.clone(), Arc::clone(store), DAY)
@@ -84,26 +95,8 @@ async fn attempt(store: &impl RecordStore) -> (RecordId, Attempt) {
     unfinished[0]
 }
 
-/// Returns a new store with a copy of the only unfinished record, whose times are `age` earlier. Records
-/// have the time of the system, which virtual time does not move.
-async fn aged(store: &impl RecordStore, age: Duration) -> Store {
-    let (id, mut attempt) = attempt(store).await;
-    attempt.started_at -= age.as_secs();
-    attempt.latest_at = attempt.latest_at.map(|time| time - age.as_secs());
-    let copy = Store::default();
-    assert_eq!(copy.begin(&id, attempt, Existing::Keep, None).await.unwrap(), WriteResult::Stored);
-    copy
-}
-
-/// Returns a store as it is `age` after the start of a run with the key 1, whose process has crashed.
-async fn crashed(age: Duration) -> Store {
-    let (invoices, store) = in_memory();
-    let provider = Provider::default();
-    let copy = async {
-        provider.gate.entered().await;
-        let copy = aged(&store, age).await;
-        provider.gate.open();
-        copy
-    };
-    tokio::join!(invoices.run(1, (), |_| provider.charge_slowly()), copy).1
+/// Returns the stored lines of `run_info` in one line.
+fn facts(attempt: &Attempt) -> String {
+    let lines = String::from_utf8(attempt.run_info.encode()).unwrap();
+    lines.trim_end().replace("\r\n", ", ")
 }

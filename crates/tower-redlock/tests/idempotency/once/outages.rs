@@ -5,17 +5,104 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redlock_core::Redlock;
 use redlock_core::config::Safety;
 use redlock_core::testing::Cluster;
 use redlock_tests::RedisServer;
 use tokio::time::{Instant, sleep};
 use tower_redlock::once::ErrorKind;
-use tower_redlock::records::{Persistence, RedisRecords};
+use tower_redlock::records::{Persistence, RecordStore, RedisRecords};
 
-use super::{Provider, SECOND, invoices, kind};
+use super::processes::{BOTH_MODES, Servers};
+use super::{MINUTE, Provider, SECOND, invoices, kind};
 use crate::Store;
 use crate::test_store::TestStore;
+
+/// Runs ten calls that take `work` each, and returns how many have a value. They begin a second apart,
+/// so that the silence meets each phase of a renewal.
+async fn survivors(safety: Safety, work: Duration, silence: Duration) -> usize {
+    let servers = Servers::new(safety);
+    let invoices = servers.invoices();
+    let call = async |key: u32| {
+        sleep(key * SECOND).await;
+        let call = invoices.run(key, 500, async |_| {
+            sleep(work).await;
+            Ok(())
+        });
+        call.await
+    };
+    let outage = async {
+        sleep(10 * SECOND).await;
+        servers.silence(silence).await;
+    };
+
+    let (results, ()) = tokio::join!(join_all((0..10).map(call)), outage);
+
+    let values = results.iter().flatten().count();
+    assert_eq!(servers.store.unfinished(99).await.unwrap().len(), 10 - values);
+    values
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_silence_of_the_lock_server_interrupts_no_call() {
+    for safety in BOTH_MODES {
+        for silence in [12 * SECOND, 18 * SECOND] {
+            assert_eq!(survivors(safety, MINUTE, silence).await, 10, "{safety:?} {silence:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_silence_of_the_lock_server_cancels_only_work_that_outlasts_its_lock() {
+    assert_eq!(survivors(Safety::Guarded, 29 * SECOND, MINUTE).await, 10);
+    assert_eq!(survivors(Safety::Guarded, 45 * SECOND, MINUTE).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_of_a_call_lasts_for_max_ttl_up_to_a_minute_and_at_least_for_ttl() {
+    for (ttl, max_ttl, expected) in [(10, 30, 30), (2, 2, 2), (10, 600, 60), (120, 600, 120)] {
+        let cluster = Cluster::new(1);
+        let redlock = cluster.redlock_with(|it| it.ttl(ttl * SECOND).max_ttl(max_ttl * SECOND));
+        let invoices = invoices(&redlock.unwrap(), &Store::default());
+
+        let remaining = invoices.run(1, (), async |cx| Ok(cx.lease().remaining())).await.unwrap();
+
+        let expected = expected * SECOND;
+        assert!((expected * 9 / 10..=expected).contains(&remaining), "{remaining:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_value_of_a_worker_that_was_cut_off_is_stored_although_a_duplicate_waits() {
+    for cut_off in [15 * SECOND, 45 * SECOND] {
+        let servers = Servers::new(Safety::Guarded);
+        let records = Arc::unwrap_or_clone(Arc::clone(&servers.store));
+        let connection = Arc::new(TestStore { records, ..TestStore::default() });
+        let worker = invoices(&servers.redlock(), &connection);
+        let elsewhere = servers.invoices().rerun_after(15 * MINUTE);
+        let provider = Provider::default();
+        let outage = async {
+            provider.gate.entered().await;
+            connection.save_fails.store(true, Ordering::SeqCst);
+            provider.gate.open();
+            // The duplicate reaches the server before the worker does.
+            let reconnect = async {
+                servers.silence(cut_off).await;
+                sleep(5 * SECOND).await;
+                connection.save_fails.store(false, Ordering::SeqCst);
+            };
+            drop(tokio::join!(biased; reconnect, elsewhere.run(1, 500, |_| provider.charge())));
+        };
+
+        let call = worker.run(1, 500, |_| provider.charge_slowly());
+        let (value, ()) = tokio::join!(call, Box::pin(outage));
+        sleep(MINUTE).await;
+
+        assert_eq!(value.unwrap(), 1);
+        assert_eq!(elsewhere.run(1, 500, |_| provider.charge()).await.unwrap(), 1, "{cut_off:?}");
+    }
+}
 
 #[tokio::test(start_paused = true)]
 async fn a_value_is_returned_after_five_seconds_and_saved_when_the_store_is_back() {

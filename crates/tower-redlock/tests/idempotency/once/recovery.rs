@@ -1,7 +1,6 @@
 //! The records of calls beside those of HTTP requests, in a store with a recovery task.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlock_core::Redlock;
@@ -12,7 +11,7 @@ use tower_redlock::records::{
     Attempt, Existing, Fingerprint, MemoryRecords, RecordId, RecordStore,
 };
 
-use super::{Provider, SECOND, attempt, crashed, invoices, kind, now};
+use super::{Provider, SECOND, attempt, in_memory, invoices, kind, now};
 use crate::Store;
 
 fn id(number: u64) -> RecordId {
@@ -21,7 +20,16 @@ fn id(number: u64) -> RecordId {
 
 /// Returns a store with so many crashed calls, and then three interrupted requests.
 async fn calls_before_requests(calls: u64) -> (Store, Vec<RecordId>) {
-    let (_, call) = attempt(&crashed(Duration::from_hours(2)).await).await;
+    let (invoices, of_call) = in_memory();
+    let mut running = None;
+    let copy = invoices.run(1, (), async |_| {
+        running = Some(attempt(&of_call).await.1);
+        Ok(())
+    });
+    copy.await.unwrap();
+    let mut call = running.unwrap();
+    call.started_at -= 7200;
+    call.latest_at = Some(call.started_at);
     let request = Attempt::new(Fingerprint::from_bytes([7; 32]), now() - 3600, u64::MAX);
     let store = Arc::new(MemoryRecords::new().max_records(20_000));
     let requests: Vec<_> = (calls..calls + 3).map(id).collect();

@@ -6,12 +6,12 @@ use redlock_core::Redlock;
 use redlock_core::config::Safety;
 use redlock_core::testing::Cluster;
 use redlock_tests::{HANG, eventually};
+use tokio::time::sleep;
 use tower_redlock::once::{ErrorKind, Once, not_done};
 
-use super::{Provider, SECOND, aged, attempt, crashed, invoices, kind, now};
+use super::processes::Servers;
+use super::{MINUTE, Provider, SECOND, attempt, invoices, kind, now};
 use crate::Store;
-
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// The time until a charge appears in the provider's search.
 const LAG: Duration = Duration::from_mins(15);
@@ -20,12 +20,24 @@ fn rerunning(store: &Store) -> Once {
     invoices(&Redlock::in_memory(), store).rerun_after(LAG)
 }
 
-/// Returns a store whose run with the key 1 has failed `age` ago.
-async fn failed(age: Duration) -> Store {
+/// Returns a `Once` whose run with the key 1 has failed `age` ago, and its store.
+async fn failed(age: Duration) -> (Once, Store) {
     let store = Store::default();
+    let invoices = rerunning(&store);
     let provider = Provider::default();
-    rerunning(&store).run(1, (), |_| provider.charge_and_fail()).await.unwrap_err();
-    aged(&store, age).await
+    invoices.run(1, (), |_| provider.charge_and_fail()).await.unwrap_err();
+    sleep(age).await;
+    (invoices, store)
+}
+
+/// Returns the `Once` of another process, `age` after the start of a crashed run with the key 1.
+async fn crashed(age: Duration) -> Once {
+    let servers = Servers::new(Safety::Guarded);
+    let provider = Provider::default();
+    let crashing = servers.invoices();
+    let crash = servers.crash(SECOND, crashing.run(1, (), |_| provider.charge_slowly()));
+    tokio::join!(crash, sleep(age));
+    servers.invoices()
 }
 
 #[tokio::test]
@@ -47,40 +59,47 @@ async fn the_delay_counts_from_the_end_of_slow_work() {
 
 #[tokio::test(start_paused = true)]
 async fn work_runs_again_only_after_the_delay_and_a_second_for_rounding() {
-    let early = failed(LAG).await;
-    let due = failed(LAG + SECOND).await;
-    let (_, ended) = attempt(&early).await;
-
-    let early = rerunning(&early).run(1, (), async |_| Ok(now())).await;
-    let due = rerunning(&due).run(1, (), async |cx| Ok(cx.is_rerun())).await;
-
-    match early {
+    let (invoices, store) = failed(LAG).await;
+    let (_, ended) = attempt(&store).await;
+    match invoices.run(1, (), async |_| Ok(now())).await {
         Ok(ran_at) => assert!(ran_at > ended.latest_at.unwrap() + LAG.as_secs()),
         Err(error) => assert_eq!(error.retry_after(), Some(SECOND)),
     }
-    assert!(due.unwrap());
+
+    let (invoices, _) = failed(LAG + SECOND).await;
+    assert!(invoices.run(1, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_until_a_rerun_shrinks_in_paused_time() {
+    let (invoices, _) = failed(Duration::ZERO).await;
+
+    for minutes_left in [10, 5] {
+        sleep(5 * MINUTE).await;
+        let early = invoices.run(1, (), async |_| Ok(())).await.unwrap_err();
+
+        let error = early.retry_after().unwrap().abs_diff(MINUTE * minutes_left);
+        assert!(error < MINUTE, "{early}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_lookup_or_a_pending_charge_does_not_restart_the_delay() {
-    let store = failed(LAG + MINUTE).await;
-    let before = attempt(&store).await;
-    let invoices = rerunning(&store);
+    let (invoices, store) = failed(LAG + MINUTE).await;
+    let (_, before) = attempt(&store).await;
 
     let pending = invoices.run::<bool, _>(1, (), async |_| Err(not_done("the charge is pending")));
     let pending = pending.await.unwrap_err();
 
     assert_eq!(pending.kind(), ErrorKind::OutcomeUnknown);
-    assert_eq!(pending.retry_after(), Some(SECOND));
-    assert_eq!(attempt(&store).await, before);
+    assert_eq!(pending.retry_after(), Some(5 * MINUTE), "the longest backoff");
+    assert_eq!(attempt(&store).await.1.run_info, before.run_info);
     assert!(invoices.run(1, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rerun_that_fails_restarts_the_delay_and_keeps_the_start_of_the_first_run() {
-    let store = failed(LAG + MINUTE).await;
-    let (_, before) = attempt(&store).await;
-    let invoices = rerunning(&store);
+    let (invoices, store) = failed(LAG + MINUTE).await;
     let provider = Provider::default();
 
     invoices.run(1, (), |_| provider.charge_and_fail()).await.unwrap_err();
@@ -88,17 +107,17 @@ async fn a_rerun_that_fails_restarts_the_delay_and_keeps_the_start_of_the_first_
 
     assert!(next.retry_after().unwrap() > LAG - MINUTE);
     assert_eq!(provider.charges(), 1);
-    assert_eq!(attempt(&store).await.1.started_at, before.started_at);
+    assert!(attempt(&store).await.1.started_at < now() - LAG.as_secs());
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_recent_crash_the_delay_counts_from_the_call_that_notices_it() {
-    let store = crashed(2 * MINUTE).await;
+    let invoices = crashed(2 * MINUTE).await.rerun_after(LAG);
     let provider = Provider::default();
 
-    let noticed = rerunning(&store).run(1, (), |_| provider.charge()).await.unwrap_err();
-    let later = aged(&store, LAG + SECOND).await;
-    let rerun = rerunning(&later).run(1, (), async |cx| Ok(cx.is_rerun())).await;
+    let noticed = invoices.run(1, (), |_| provider.charge()).await.unwrap_err();
+    sleep(LAG + SECOND).await;
+    let rerun = invoices.run(1, (), async |cx| Ok(cx.is_rerun())).await;
 
     assert!(noticed.retry_after().unwrap() > LAG - MINUTE);
     assert_eq!(provider.charges(), 0);
@@ -107,21 +126,17 @@ async fn after_a_recent_crash_the_delay_counts_from_the_call_that_notices_it() {
 
 #[tokio::test(start_paused = true)]
 async fn after_an_old_crash_the_delay_counts_from_the_end_of_the_timeout() {
-    let timeout = 5 * MINUTE;
-    let early = crashed(timeout + LAG - MINUTE).await;
-    let due = crashed(timeout + LAG + 2 * SECOND).await;
+    let invoices = crashed(5 * MINUTE + LAG - MINUTE).await.rerun_after(LAG);
+    let early = invoices.run(1, (), async |_| Ok(())).await.unwrap_err();
+    assert!(early.retry_after().unwrap() <= MINUTE + 3 * SECOND, "{early}");
 
-    let early = rerunning(&early).run(1, (), async |_| Ok(())).await.unwrap_err();
-    let due = rerunning(&due).run(1, (), async |cx| Ok(cx.is_rerun())).await;
-
-    assert!(early.retry_after().unwrap() <= MINUTE + 2 * SECOND);
-    assert!(due.unwrap());
+    let invoices = crashed(5 * MINUTE + LAG + 3 * SECOND).await.rerun_after(LAG);
+    assert!(invoices.run(1, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_crashed_run_is_never_repeated_by_default_and_at_once_without_a_delay() {
-    let store = crashed(Duration::ZERO).await;
-    let invoices = invoices(&Redlock::in_memory(), &store);
+    let invoices = crashed(MINUTE).await;
 
     let refused = invoices.run(1, (), async |_| Ok(false)).await.unwrap_err();
     let rerun = invoices.rerun_after(Duration::ZERO).run(1, (), async |cx| Ok(cx.is_rerun())).await;

@@ -1,5 +1,6 @@
 //! Which calls `finish_jobs` and `serve` wait for, and which they refuse.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -157,6 +158,63 @@ async fn closing_without_finish_jobs_interrupts_a_run_and_keeps_its_key() {
     assert_eq!(kind(running), ErrorKind::OutcomeUnknown);
     assert_eq!(closed.left_to_expire, 1);
     assert_eq!(kind(invoices.run(2, (), |_| provider.charge()).await), ErrorKind::Stopping);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_term_of_a_leader_ends_after_its_running_call_whichever_redlock_that_has() {
+    for has_own_redlock in [false, true] {
+        let redlock = Redlock::in_memory();
+        let of_once = if has_own_redlock { Redlock::in_memory() } else { redlock.clone() };
+        let store = Store::default();
+        let invoices = invoices(&of_once, &store);
+        let provider = Provider::default();
+        let began = Instant::now();
+        let charge = async || {
+            sleep(20 * SECOND).await;
+            provider.charge().await
+        };
+        // This leader ignores `Stopping`, and still must not delay the shutdown.
+        let leader = redlock.election("billing").run(|_| async {
+            for key in 0..u64::MAX {
+                drop(invoices.run(key, 500, |_| charge()).await);
+            }
+        });
+        let stop = async {
+            sleep(SECOND).await;
+            redlock.finish_jobs().await;
+            assert_eq!(provider.charges(), 1, "{has_own_redlock}");
+            assert_eq!(store.unfinished(9).await.unwrap(), []);
+        };
+
+        let (led, ()) = tokio::join!(Box::pin(leader), stop);
+
+        assert!(led.unwrap_err().is_closed());
+        assert_eq!(began.elapsed().as_secs(), 20);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_resigns_at_once_beside_an_unrelated_call() {
+    let redlock = Redlock::in_memory();
+    let invoices = invoices(&redlock, &Store::default());
+    let began = Instant::now();
+    let leader = async {
+        Box::pin(redlock.election("billing").run(|_| pending::<()>())).await.unwrap_err();
+        began.elapsed().as_secs()
+    };
+    let unrelated = invoices.run(1, 500, async |_| {
+        sleep(60 * SECOND).await;
+        Ok(())
+    });
+    let stop = async {
+        sleep(SECOND).await;
+        redlock.finish_jobs().await;
+    };
+
+    let (resigned, unrelated, ()) = tokio::join!(leader, unrelated, stop);
+
+    assert_eq!(resigned, 1);
+    unrelated.unwrap();
 }
 
 #[cfg(feature = "serve")]

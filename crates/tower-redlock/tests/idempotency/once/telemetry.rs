@@ -1,9 +1,13 @@
 //! The logs and the metrics of calls.
 
+use std::sync::Arc;
+
+use redlock_core::config::Safety;
 use redlock_tests::{Log, own_process};
 use tracing::Level;
 
-use super::{Provider, in_memory};
+use super::processes::Servers;
+use super::{Provider, in_memory, invoices};
 
 #[tokio::test(start_paused = true)]
 async fn many_interrupted_runs_log_one_warning_without_keys_or_errors() {
@@ -23,6 +27,40 @@ async fn many_interrupted_runs_log_one_warning_without_keys_or_errors() {
     assert_eq!(log.lines("a call is refused, because an earlier run").len(), 1);
     assert!(!log.text().contains("customer-"));
     assert!(!log.text().contains("the provider"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_call_warns_of_a_value_that_is_not_stored_without_quoting_it() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+
+    in_memory().0.run(1, (), async |_| Ok(Some(()))).await.unwrap();
+    in_memory().0.run(1, (), async |_| Ok(("card-4111".to_owned(), f64::NAN))).await.unwrap();
+
+    let warnings = log.lines("the value of a call is not stored");
+    assert_eq!(warnings.len(), 2, "{}", log.text());
+    assert!(warnings[0].contains("as another value"), "{warnings:?}");
+    assert!(warnings[1].contains("can't be read back"), "{warnings:?}");
+    assert!(!log.text().contains("card-4111"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_drops_run_info_is_logged_once_and_still_keeps_work_from_running_twice() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let servers = Servers::new(Safety::Guarded);
+    let outdated = invoices(&servers.redlock(), &Arc::new(servers.connection().without_run_info()));
+    let provider = Provider::default();
+    let warnings = || log.lines("the store drops `Attempt::run_info`").len();
+
+    servers.invoices().run(0, 500, |_| provider.charge_and_fail()).await.unwrap_err();
+    assert_eq!(warnings(), 0);
+
+    for key in [1, 2, 1, 2] {
+        outdated.run(key, 500, |_| provider.charge_and_fail()).await.unwrap_err();
+    }
+    assert_eq!(warnings(), 1);
+    assert_eq!(provider.charges(), 3);
 }
 
 /// The recorder belongs to the current thread, so the runtime must have only one.
@@ -47,6 +85,9 @@ async fn each_call_is_counted_once_with_its_name_and_outcome() {
         invoices.run(2, (), |_| provider.charge_and_fail()).await.unwrap_err();
     }
     invoices.run::<(), _>(3, (), async |_| Err(not_done("down"))).await.unwrap_err();
+    for cents in [500, 90_000] {
+        drop(invoices.run(4, cents, |_| provider.charge()).await);
+    }
 
     let mut counts = BTreeMap::new();
     for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
@@ -57,8 +98,9 @@ async fn each_call_is_counted_once_with_its_name_and_outcome() {
     }
     let expected = [
         ("already_done", 0),
-        ("done", 1),
+        ("done", 2),
         ("invalid", 1),
+        ("key_reused", 1),
         ("not_done", 1),
         ("outcome_unknown", 2),
         ("replayed", 2),

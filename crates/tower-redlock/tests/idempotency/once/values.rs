@@ -1,6 +1,7 @@
 //! Values that can't be stored or read back, and records that an operator has settled.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::error::Error as _;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -66,6 +67,53 @@ async fn numbers_and_text_are_replayed_exactly() {
     let value = (u128::MAX, i64::MIN, floats, "Zoë\n\0\"".to_owned(), None::<u8>);
 
     assert_eq!(second_call(value.clone()).await.unwrap(), value);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sets_maps_floats_and_borrowed_text_are_replayed() {
+    let set: HashSet<u32> = (0..100).collect();
+    let map: HashMap<String, f32> =
+        (0..100_u8).map(|n| (n.to_string(), 0.1 * f32::from(n))).collect();
+    let floats = [f64::MIN_POSITIVE, f64::MAX, 5e-324, -0.0, 0.1 + 0.2];
+
+    assert_eq!(second_call(set.clone()).await.unwrap(), set);
+    assert_eq!(second_call(map.clone()).await.unwrap(), map);
+    assert_eq!(second_call(floats).await.unwrap(), floats);
+    assert_eq!(second_call(Some(0.5)).await.unwrap(), Some(0.5));
+    assert_eq!(second_call(Cow::Borrowed("paid")).await.unwrap(), "paid");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_would_come_back_as_another_variant_reaches_only_the_first_caller() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Decision {
+        Paid { id: u8 },
+        Declined { id: u8, reason: String },
+    }
+    let paid = Decision::Paid { id: 7 };
+    let declined = Decision::Declined { id: 7, reason: "no funds".into() };
+
+    assert_eq!(second_call(paid.clone()).await.unwrap(), paid);
+    assert_eq!(kind(second_call(declined.clone()).await), ErrorKind::AlreadyDone);
+    assert_eq!(kind(second_call(vec![declined]).await), ErrorKind::AlreadyDone);
+    assert_eq!(kind(second_call(Some(())).await), ErrorKind::AlreadyDone);
+    assert_eq!(kind(second_call(Some(None::<u8>)).await), ErrorKind::AlreadyDone);
+    assert_eq!(kind(second_call(Some(f64::INFINITY)).await), ErrorKind::AlreadyDone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_would_lose_a_field_reaches_only_the_first_caller() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Receipt {
+        #[serde(rename(deserialize = "amount"))]
+        cents: Option<u32>,
+    }
+
+    // 1999 has as many bytes as `null`.
+    for cents in [Some(5), Some(1999)] {
+        assert_eq!(kind(second_call(Receipt { cents }).await), ErrorKind::AlreadyDone);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -114,7 +114,7 @@ async fn round_trips_of_calls(
         // The work of the second call would return another value than the stored one.
         for (least, value) in least.iter_mut().zip([1_u8, 2]) {
             let call = async {
-                let returned = once.run(key, (), |_| async move { Ok(value) }).await;
+                let returned = once.run(key, (500, "EUR"), |_| async move { Ok(value) }).await;
                 assert_eq!(returned.unwrap(), 1, "{key}");
             };
             *least = network.round_trips(call).await.min(*least);
