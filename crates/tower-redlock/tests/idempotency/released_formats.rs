@@ -15,7 +15,7 @@ use http::{Request, StatusCode, header};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Optional, RedisServer, needs};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
-use tower_redlock::once::{ErrorKind, Once};
+use tower_redlock::once::{ErrorKind, Once, Status};
 use tower_redlock::records::{Persistence, RecordStore, RedisRecords, SqlRecords};
 
 use crate::support::text;
@@ -255,8 +255,9 @@ async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
     let layer = named(&store);
     let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
     let invoices = Once::new("invoices", redlock, store.clone(), Duration::MAX);
+    // These records have no input, so they match that of any call.
     let call =
-        async |key| invoices.run::<(String, String), _>(key, (), async |_| panic!("a run")).await;
+        async |key| invoices.run::<(String, String), _>(key, 500, async |_| panic!("a run")).await;
 
     let unfinished = store.unfinished(9).await.unwrap();
     let labels: BTreeSet<_> =
@@ -274,8 +275,56 @@ async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
     }
     let rerunning = invoices.clone().rerun_after(Duration::ZERO);
     for key in ["failed", "crashed\nü"] {
-        assert!(rerunning.run(key, (), async |cx| Ok(cx.is_rerun())).await.unwrap());
+        assert!(rerunning.run(key, 500, async |cx| Ok(cx.is_rerun())).await.unwrap());
     }
+}
+
+/// Version 0.6.0 added the inputs of calls, settled values, and `RunInfo`. Each call of the samples has
+/// the input `(500, "EUR")`.
+async fn check_0_6_0<T: RecordStore + Clone>(store: T) {
+    let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
+    let invoices = Once::new("invoices", redlock, store.clone(), Duration::MAX);
+    let invoices = invoices.rerun_after(Duration::ZERO);
+    let call = async |key, cents| {
+        invoices.run(key, (cents, "EUR"), async |cx| Ok(format!("run {}", cx.run_number()))).await
+    };
+
+    let mut facts = BTreeSet::new();
+    for (_, attempt) in store.unfinished(9).await.unwrap() {
+        let lines = String::from_utf8(attempt.run_info.encode()).unwrap();
+        let lines: Vec<_> = lines.lines().filter(|line| !line.starts_with("input: ")).collect();
+        facts.insert(format!("{}; {}", attempt.label.as_str(), lines.join(", ")));
+    }
+    let expected = [
+        "POST /pay; run: 1, delay: 4200, end: unknown",
+        "invoices crashed; run: 1, timeout: 900",
+        "invoices crashed-and-noticed; run: 1, timeout: 900, end: crash",
+        "invoices failed; run: 1, timeout: 300, delay: 4200, end: error",
+        "invoices failed-twice; run: 2, timeout: 300, delay: 0, end: error",
+    ];
+    assert_eq!(facts, expected.map(str::to_owned).into());
+    assert_eq!(invoices.status("crashed-and-noticed").await.unwrap(), Status::Interrupted);
+
+    for (key, value) in [
+        ("paid", "grüße"),
+        ("settled", "grüße"),
+        ("settled-by-operator", "grüße"),
+        ("failed", "run 2"),
+        ("failed-twice", "run 3"),
+        ("crashed", "run 2"),
+        ("crashed-and-noticed", "run 2"),
+    ] {
+        assert_eq!(call(key, 90_000).await.unwrap_err().kind(), ErrorKind::KeyReused, "{key}");
+        assert_eq!(call(key, 500).await.unwrap(), value, "{key}");
+    }
+
+    // An early retry has begun the delay of this request, so a second one does not begin it again.
+    let waiting = named(&store).rerun_after(Duration::from_hours(100 * 365 * 24));
+    let before = attempts(&waiting).await;
+    assert_eq!(pay(&waiting, "delayed", &[ANN]).await, Refused(409));
+    assert_eq!(attempts(&waiting).await, before);
+    let finishing = named(&store).rerun_after(Duration::ZERO);
+    assert_eq!(pay(&finishing, "delayed", &[ANN]).await, Handled(Some(before[0].0)));
 }
 
 async fn in_redis(version: &str) -> (RedisServer, RedisRecords) {
@@ -383,4 +432,17 @@ async fn the_calls_and_labels_of_0_5_0_open_in_redis() {
 async fn the_calls_and_labels_of_0_5_0_open_in_sqlite() {
     let (_folder, records) = in_sqlite("0.5.0").await;
     check_0_5_0(records).await;
+}
+
+#[tokio::test]
+async fn the_inputs_and_ends_of_0_6_0_open_in_redis() {
+    needs(Optional::Redis7);
+    let (_server, records) = in_redis("0.6.0").await;
+    check_0_6_0(records).await;
+}
+
+#[tokio::test]
+async fn the_inputs_and_ends_of_0_6_0_open_in_sqlite() {
+    let (_folder, records) = in_sqlite("0.6.0").await;
+    check_0_6_0(records).await;
 }
