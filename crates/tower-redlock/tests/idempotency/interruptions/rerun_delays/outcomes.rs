@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::routing::post;
 use http::StatusCode;
+use redlock_tests::{Log, own_process};
 use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::PendingRecord;
 
@@ -112,4 +113,24 @@ async fn in_paused_time_each_rerun_gets_the_real_date_of_the_first_run() {
         assert_eq!(retry(&app).await.status(), StatusCode::BAD_GATEWAY);
         sleep(asked_wait(&retry(&app).await)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_warnings_about_a_response_that_is_not_stored_name_run() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let success_after_err = Shop::new().app(layer());
+    let failure_after_ok = Shop { decision: StatusCode::BAD_GATEWAY, ..Shop::new() }.app(layer());
+    let as_intended = Shop::new().app(layer());
+
+    fail(&as_intended, Fault::Error(502)).await;
+    poll(&[&as_intended]).await;
+    assert_eq!(log.text(), "");
+
+    fail(&success_after_err, Fault::Error(200)).await;
+    retry(&failure_after_ok).await;
+
+    let warnings = log.lines("a response is not stored");
+    assert_eq!(warnings.len(), 2, "{}", log.text());
+    assert!(warnings.iter().all(|line| line.contains("`PendingRecord::run`")), "{warnings:?}");
 }

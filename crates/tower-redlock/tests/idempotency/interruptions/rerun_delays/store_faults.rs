@@ -9,7 +9,10 @@ use redlock_core::Redlock;
 use redlock_core::config::Safety;
 use redlock_tests::{Log, own_process};
 use tokio::time::{Instant, sleep};
-use tower_redlock::records::{Existing, MemoryRecords, RecordStore};
+use tower_redlock::IdempotencyLayer;
+use tower_redlock::idempotency::{EventId, HEADER};
+use tower_redlock::layer::RejectionKind;
+use tower_redlock::records::{Attempt, Existing, MemoryRecords, RecordStore};
 
 use super::store_view::StoreView;
 use super::{
@@ -17,6 +20,7 @@ use super::{
     retry,
 };
 use crate::Store;
+use crate::interruptions::is_outcome_unknown;
 use crate::test_store::TestStore;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -58,8 +62,8 @@ async fn the_delay_begins_only_when_the_store_has_kept_its_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_write_of_the_time_is_repeated_only_with_a_fencing_token() {
-    for (safety, left) in [(Safety::Guarded, 40), (Safety::Plain, 70)] {
+async fn a_refused_write_of_the_time_is_repeated() {
+    for safety in BOTH_MODES {
         let store = Arc::new(TestStore::default());
         let app = Shop::new().app(delayed(&redlock(safety), Arc::clone(&store)));
         fail(&app, Fault::Error(502)).await;
@@ -68,8 +72,43 @@ async fn a_refused_write_of_the_time_is_repeated_only_with_a_fencing_token() {
         assert_eq!(minutes_left(&app).await, 70);
         sleep(30 * MINUTE).await;
 
-        assert_eq!(minutes_left(&app).await, left, "{safety:?}");
+        assert_eq!(minutes_left(&app).await, 40, "{safety:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_locks_do_not_promise_a_rerun_of_a_request_that_began_with_a_fencing_token() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let shop = Shop::new();
+    let records = MemoryRecords::new();
+    let [guarded, plain] =
+        BOTH_MODES.map(|safety| shop.app(delayed(&redlock(safety), records.clone())));
+    fail(&guarded, Fault::Error(502)).await;
+
+    assert!(is_outcome_unknown(retry(&plain).await).await);
+
+    assert_eq!(log.lines("`Safety::Guarded`").len(), 1, "{}", log.text());
+    assert_eq!(poll(&[&plain, &guarded]).await, StatusCode::CREATED);
+    assert_eq!(shop.charges(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_webhook_with_a_delay_is_not_told_to_wait_for_the_marker_in_a_stand_in() {
+    let shop = Shop::new();
+    let records = MemoryRecords::new();
+    let layer = IdempotencyLayer::new(redlock(Safety::Plain), records.clone());
+    let app = shop.app(layer.webhooks(EventId::header(HEADER)).rerun_after(DELAY).wait(MINUTE));
+    fail(&app, Fault::Error(502)).await;
+    let (id, attempt) = records.unfinished(1).await.unwrap().remove(0);
+    let stand_in = Attempt::new(attempt.fingerprint, 253_402_300_799, attempt.expires_at);
+    records.begin(&id, stand_in, Existing::Replace, None).await.unwrap();
+
+    let response = retry(&app).await;
+
+    assert_eq!(response.extensions().get(), Some(&RejectionKind::OutcomeUnknown));
+    assert_eq!(records.unfinished(1).await.unwrap(), [(id, stand_in)]);
+    assert_eq!(shop.runs(), [false]);
 }
 
 #[tokio::test(start_paused = true)]
