@@ -314,7 +314,7 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
 }
 
 #[tokio::test]
-async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_to_the_handler() {
+async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_a_rerun() {
     for (policy, first, retry) in
         [(Policy::Refuse, "new", "409"), (Policy::RerunAtOnce, "new", "repeated")]
     {

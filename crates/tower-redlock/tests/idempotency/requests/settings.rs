@@ -17,11 +17,12 @@ type Setting = fn(IdempotencyLayer) -> IdempotencyLayer;
 
 const DAY: Duration = Duration::from_hours(24);
 
-const REPLACED_BY_WEBHOOKS: [(&str, Setting); 11] = [
+const REPLACED_BY_WEBHOOKS: [(&str, Setting); 12] = [
     ("keep_for", |layer| layer.keep_for(Duration::MAX)),
     ("keep_for", |layer| layer.keep_for(DAY)),
-    ("on_unfinished", |layer| layer.rerun_after(Duration::MAX)),
-    ("on_unfinished", |layer| layer.safe_to_repeat()),
+    ("rerun_after", |layer| layer.rerun_after(Duration::MAX)),
+    ("rerun_after", |layer| layer.rerun_after(DAY)),
+    ("safe_to_repeat", |layer| layer.safe_to_repeat()),
     ("record_if", |layer| layer.record_if(|_| true)),
     ("fingerprint", |layer| layer.fingerprint(|_, body| body.to_vec())),
     ("fingerprint_headers", |layer| layer.fingerprint_headers([HEADER])),

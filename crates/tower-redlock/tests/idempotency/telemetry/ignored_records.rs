@@ -1,4 +1,4 @@
-//! The warning about a handler that never looks at its `PendingRecord` under `PassToHandler`.
+//! The warning about a handler that never looks at its `PendingRecord` under `rerun_after`.
 
 use std::convert::Infallible;
 
@@ -82,7 +82,7 @@ async fn a_handler_that_ignores_its_record_is_logged_once_for_each_route() {
 
     let warnings = log.lines(WARNING);
     assert!(warnings[0].contains("/transfers/{id}"), "{warnings:?}");
-    assert!(warnings[0].contains("`PendingRecord::unfinished_since`"), "{warnings:?}");
+    assert!(warnings[0].contains("`PendingRecord::is_rerun`"), "{warnings:?}");
     assert!(warnings[1].contains("/refunds"), "{warnings:?}");
     assert!(!log.text().contains("s3cret"));
 }

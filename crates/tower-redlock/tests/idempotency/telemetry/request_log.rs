@@ -142,7 +142,7 @@ async fn a_request_is_logged_before_the_store_has_its_attempt() {
 }
 
 #[tokio::test]
-async fn nothing_is_logged_by_default_or_under_rerun() {
+async fn nothing_is_logged_by_default_or_under_safe_to_repeat() {
     own_process!();
     let log = Log::listen(Level::INFO);
     let by_default = once(&Store::default()).caller(|_: &Parts| "alice");
