@@ -72,7 +72,11 @@ impl NamedStore {
                 self.warnings.extend(findings.into_iter().map(|(_, warning)| warning));
             }
             #[cfg(feature = "sql")]
-            Backend::Sql(_) => self.verdict_of_once = Some(ACCEPTED),
+            Backend::Sql(_) => {
+                // Unlike the listing, a lookup says so if the table is missing.
+                store.find(&tower_redlock::__private::id_of_call("doctor", "any key")).await?;
+                self.verdict_of_once = Some(ACCEPTED);
+            }
         }
         let unfinished = Unfinished::of(&store.list(MAX_COUNTED).await?);
         self.unfinished = Some(unfinished);
