@@ -42,7 +42,7 @@ fn the_help_of_each_command_fits_into_80_columns() {
 
 #[test]
 fn the_tables_of_exit_codes_keep_their_layout_in_80_columns() {
-    for arguments in ["--help", "run --help", "records settle --help"] {
+    for arguments in ["--help", "once --help", "run --help", "records settle --help"] {
         let table =
             |columns| help(arguments, columns).split_once("\nExit codes").unwrap().1.to_owned();
         assert_eq!(table(80), table(1_000));

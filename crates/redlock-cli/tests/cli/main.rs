@@ -22,6 +22,7 @@ mod lost_data;
 mod memory;
 mod missing_prefix;
 mod moves;
+mod once;
 mod passwords;
 mod prefixes;
 mod printed_jobs;

@@ -1,63 +1,53 @@
-//! The files for scheduled jobs in `deploy/`, and the crontab of the README and the guide.
+//! The job with `--min-hold` of the guide, and the settings of the scheduled jobs in `deploy/`.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use humantime::parse_duration;
-use redlock_tests::{Fleet, HANG, clean_command, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Ended, answered, ended, redlock, with_servers};
 
-const CRONTAB: &str = include_str!("../../../../deploy/cron/nightly-report");
+pub(crate) const CRONTAB: &str = include_str!("../../../../deploy/cron/nightly-report");
 const CRON_JOB: &str = include_str!("../../../../deploy/kubernetes/nightly-report.yaml");
-const SERVICE: &str = include_str!("../../../../deploy/systemd/nightly-report.service");
-const TIMER: &str = include_str!("../../../../deploy/systemd/nightly-report.timer");
+pub(crate) const SERVICE: &str = include_str!("../../../../deploy/systemd/nightly-report.service");
+pub(crate) const TIMER: &str = include_str!("../../../../deploy/systemd/nightly-report.timer");
 const REDIS_SERVER: &str =
     include_str!("../../../../deploy/systemd/redis-server.service.d/locks.conf");
-const README: &str = include_str!("../../README.md");
-const GUIDE: &str = include_str!("../../../../docs/operate/cli.md");
+pub(crate) const README: &str = include_str!("../../README.md");
+pub(crate) const GUIDE: &str = include_str!("../../../../docs/operate/cli.md");
 
-/// The longest time to live in these tests. It is shorter than the `--min-hold` of the files.
+/// The longest time to live in these tests. It is shorter than the `--min-hold` of the guide.
 const MAX_TTL: &str = "10s";
 
 /// The value of a setting in a file of systemd.
-fn setting(file: &'static str, name: &str) -> Option<&'static str> {
+pub(crate) fn setting(file: &'static str, name: &str) -> Option<&'static str> {
     file.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
 }
 
-fn cron_job() -> Value {
+pub(crate) fn cron_job() -> Value {
     serde_saphyr::from_str(CRON_JOB).unwrap()
 }
 
-/// The condition and the command of the crontab, as cron passes them to the shell.
-fn cron_line() -> (String, &'static str) {
-    let line = CRONTAB.lines().find_map(|line| line.strip_prefix("*/15 * * * * ")).unwrap();
-    assert_eq!(line.matches('%').count(), line.matches("\\%").count(), "cron ends a command at %");
-    let (condition, command) = line.split_once(" || ").unwrap();
-    (condition.replace("\\%", "%"), command)
+pub(crate) fn container() -> Value {
+    cron_job()["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0].clone()
 }
 
-/// The command of each file.
-fn commands() -> [String; 3] {
-    let (_, crontab) = cron_line();
-    let service = setting(SERVICE, "ExecStart").unwrap();
-    let container = &cron_job()["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
-    let words = container["command"].as_array().unwrap().iter();
-    let words: Vec<_> = words.map(|word| word.as_str().unwrap()).collect();
-    [crontab.into(), service.into(), words.join(" ")]
+/// The guide's command for a job that may run twice.
+fn printed() -> &'static str {
+    let mut commands = GUIDE.lines().filter_map(|line| Some(line.split_once(" * * * ")?.1));
+    commands.find(|command| command.contains(" --min-hold ")).unwrap()
 }
 
-/// Runs a command of the files as cron does. The report adds a line to `log`.
+/// Runs the command as cron does. The job adds a line to `log`.
 fn start(command: &str, fleet: &Fleet, log: &Path) -> Command {
-    let (redlock, report) = command.split_once(" nightly-report -- /usr/local/bin/report").unwrap();
-    assert_eq!(report, "");
+    let redlock = command.strip_suffix(" cleanup -- /usr/local/bin/cleanup").unwrap();
     let (_, options) = redlock.split_once("redlock ").unwrap();
     let script = format!("echo ran >>{}", log.display());
     let options = ["--max-ttl", MAX_TTL].into_iter().chain(options.split(' '));
-    let job = ["nightly-report", "--", "sh", "-c", &script];
+    let job = ["cleanup", "--", "sh", "-c", &script];
     with_servers(fleet, &options.chain(job).collect::<Vec<_>>())
 }
 
@@ -74,42 +64,31 @@ async fn night(command: &str, fleet: &Fleet) -> usize {
     };
     let (first, second) = tokio::join!(machine(), machine());
     let late = machine().await;
-    if command.contains("--quiet") {
-        let silent = Ended { code: Some(0), stdout: String::new(), stderr: String::new() };
-        assert_eq!([first, second, late], [silent.clone(), silent.clone(), silent]);
-    }
+    let silent = Ended { code: Some(0), stdout: String::new(), stderr: String::new() };
+    assert_eq!([first, second, late], [silent.clone(), silent.clone(), silent]);
     fs::read_to_string(log).unwrap().lines().count()
 }
 
 #[tokio::test]
-async fn one_machine_runs_the_job_of_each_file_on_the_first_night() {
-    let [crontab, service, cron_job] = &commands();
-    let fleets = tokio::join!(Fleet::start(3), Fleet::start(3), Fleet::start(1));
-    let nights = tokio::join!(
-        night(crontab, &fleets.0),
-        night(service, &fleets.1),
-        night(cron_job, &fleets.2)
-    );
-    assert_eq!(nights, (1, 1, 1));
+async fn one_machine_runs_the_job_on_the_first_night() {
+    let (three, one) = tokio::join!(Fleet::start(3), Fleet::start(1));
+    assert_eq!(tokio::join!(night(printed(), &three), night(printed(), &one)), (1, 1));
 }
 
 #[tokio::test]
-async fn the_job_of_each_file_keeps_out_a_machine_that_is_half_an_hour_late() {
-    for command in commands() {
-        let fleet = Fleet::start(1).await;
-        let provisioned = answered(|| with_servers(&fleet, &["--max-ttl", MAX_TTL, "provision"]));
-        assert_eq!(provisioned.await.code, Some(0));
+async fn the_job_keeps_out_a_machine_in_the_hour_that_repeats() {
+    let fleet = Fleet::start(1).await;
+    let provisioned = answered(|| with_servers(&fleet, &["--max-ttl", MAX_TTL, "provision"]));
+    assert_eq!(provisioned.await.code, Some(0));
 
-        assert_eq!(night(&command, &fleet).await, 1);
+    assert_eq!(night(printed(), &fleet).await, 1);
 
-        let left = fleet[0].pttl("nightly-report").await;
-        assert!(left > Some(Duration::from_mins(30)), "{command}: {left:?}");
-    }
+    let left = fleet[0].pttl("cleanup").await;
+    assert!(left > Some(Duration::from_mins(90)), "{left:?}");
 }
 
 #[tokio::test]
 async fn one_machine_runs_the_job_after_one_and_after_three_servers_restarted() {
-    let [crontab, ..] = &commands();
     let night_after = async |restarted| {
         let fleet = Fleet::start(3).await;
         let provisioned = answered(|| with_servers(&fleet, &["--max-ttl", MAX_TTL, "provision"]));
@@ -117,7 +96,7 @@ async fn one_machine_runs_the_job_after_one_and_after_three_servers_restarted() 
         for server in 0..restarted {
             fleet.restart(server).await;
         }
-        night(crontab, &fleet).await
+        night(printed(), &fleet).await
     };
     assert_eq!(tokio::join!(night_after(1), night_after(3)), (1, 1));
 }
@@ -203,31 +182,9 @@ async fn a_job_keeps_its_keys_for_the_rest_of_min_hold_and_no_longer() {
 }
 
 #[tokio::test]
-async fn all_files_start_the_job_at_the_same_time_in_any_time_zone() {
-    assert_eq!(setting(TIMER, "OnCalendar"), Some("*-*-* 03:00:00 UTC"));
-    assert_eq!(cron_job()["spec"]["schedule"], "0 3 * * *");
-    assert_eq!(cron_job()["spec"]["timeZone"], "Etc/UTC");
-
-    // Each quarter of an hour of one day, in seconds since 1970, on a machine that is 5:45 ahead.
-    let (condition, _) = cron_line();
-    let day = format!(
-        r#"date() {{ command date -d "@$now" "$@"; }}
-           for now in $(seq 0 900 86399); do {condition} || echo "$now"; done"#
-    );
-    let starts = Command::from(clean_command("sh"))
-        .args(["-c", &day])
-        .env("TZ", "NPT-5:45")
-        .output()
-        .await
-        .unwrap();
-    assert_eq!(String::from_utf8(starts.stdout).unwrap(), format!("{}\n", 3 * 60 * 60));
-}
-
-#[tokio::test]
 async fn no_file_runs_its_job_until_the_prefix_is_filled_in() {
     let fleet = Fleet::start(1).await;
-    let cron_job = cron_job();
-    let container = &cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    let container = container();
     let mut variables = container["env"].as_array().unwrap().iter();
     let in_cluster = variables.find(|variable| variable["name"] == "REDLOCK_KEY_PREFIX").unwrap();
 
@@ -254,36 +211,4 @@ async fn no_file_runs_its_job_until_the_prefix_is_filled_in() {
 #[test]
 fn a_lock_server_starts_after_the_clock_of_its_machine_was_set() {
     assert_eq!(setting(REDIS_SERVER, "After"), Some("time-sync.target"));
-}
-
-#[test]
-fn schedulers_start_the_job_within_two_fifths_of_min_hold() {
-    let min_hold = |command: &String| {
-        let (_, options) = command.split_once("--min-hold ").unwrap();
-        parse_duration(options.split(' ').next().unwrap()).unwrap()
-    };
-    let [_, service, in_cluster] = &commands();
-
-    let accuracy = parse_duration(setting(TIMER, "AccuracySec").unwrap()).unwrap();
-    assert!(accuracy <= min_hold(service) / 5 * 2);
-    assert_eq!(setting(TIMER, "Persistent"), Some("false"));
-
-    let cron_job = cron_job();
-    let deadline = cron_job["spec"]["startingDeadlineSeconds"].as_u64().unwrap();
-    assert!(Duration::from_secs(deadline) <= min_hold(in_cluster) / 5 * 2);
-    // A second start after `min_hold` would run the job again.
-    assert_eq!(cron_job["spec"]["jobTemplate"]["spec"]["backoffLimit"], 0);
-}
-
-#[test]
-fn the_readme_and_the_guide_have_the_crontab_that_is_tested() {
-    let crontab = CRONTAB.replace("{{prefix}}", "locks:");
-    let variables = crontab.lines().filter(|line| line.starts_with("REDLOCK_"));
-    assert!(variables.clone().any(|line| line.starts_with("REDLOCK_KEY_PREFIX=")));
-    let (_, command) = cron_line();
-
-    for page in [README, GUIDE] {
-        assert!(variables.clone().all(|line| page.contains(&format!("\n{line}\n"))));
-        assert!(page.contains(&format!("\n0 3 * * * {command}\n")), "{command}");
-    }
 }
