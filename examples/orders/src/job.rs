@@ -8,9 +8,9 @@ use std::time::Duration;
 use axum::BoxError;
 use fastrand::Rng;
 use futures_util::{FutureExt, StreamExt, stream};
-use redlock_core::Redlock;
 use redlock_core::locks::{LeaseState, LostReason};
 use tokio::time::{Instant, sleep, timeout};
+use tower_redlock::Redlock;
 
 use crate::{Order, Orders, Provider, TIME_LIMIT, finish_payment};
 

@@ -3,10 +3,10 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
-use redlock_core::{FencingToken, Key};
+use redlock_core::FencingToken;
 use serde::Deserialize;
 use tower_redlock::idempotency::PendingRecord;
-use tower_redlock::{LockResource, Locked};
+use tower_redlock::{Key, LockResource, Locked};
 
 use crate::app::App;
 use crate::extract::{JsonObject, Name, check_amount};

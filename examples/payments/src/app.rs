@@ -10,13 +10,13 @@ use axum::http::request::Parts;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{get, post};
 use metrics_exporter_prometheus::PrometheusHandle;
-use redlock_core::{LockError, Redlock};
+use redlock_core::LockError;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::csrf::CsrfLayer;
 use tower_http::trace::TraceLayer;
-use tower_redlock::RedlockLayer;
 use tower_redlock::idempotency::IdempotencyLayer;
 use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{Redlock, RedlockLayer};
 
 use crate::demo::Demo;
 use crate::events::Feed;
@@ -54,6 +54,7 @@ impl App {
             .caller(|parts: &Parts| tenant(parts).map(|tenant| tenant.to_string()))
             // The retry of an interrupted request runs the handler again. The handler
             // has to look for an earlier charge by its `PendingRecord`, or it charges twice.
+            // Zero is safe only because this provider has idempotency keys.
             .rerun_after(Duration::ZERO)
             // Responses never expire, so a key never charges a second time.
             .keep_for(Duration::MAX)

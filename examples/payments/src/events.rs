@@ -15,13 +15,12 @@ use axum::http::header::RETRY_AFTER;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response, Sse};
 use futures_util::{StreamExt, stream};
-use redlock_core::Lease;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, interval, timeout};
-use tower_redlock::stop_signal;
+use tower_redlock::{Lease, stop_signal};
 
 use crate::app::App;
 use crate::extract::{IdempotencyKey, Name};

@@ -28,16 +28,17 @@ pub(crate) async fn pay(
     let _shown =
         scope.leases().pop().map(|lease| app.feed.show_lock(tenant, key, new.clone(), lease));
     // ANCHOR: pay
-    // The layer renews the lock for as long as the provider takes. From here on, an
-    // error leaves the request unfinished, and a retry or the recovery finishes it.
-    let work = record.begin_work();
-    // The payment is saved before the charge, so that it is found after a crash.
-    let payment = match in_time(app.store.begin(record.id(), &new)).await {
-        Err(refused) if refused.status.is_client_error() => return work.finish(Err(refused)),
-        payment => payment?,
+    let work = async {
+        // The payment is saved before the charge, so that it is found after a crash.
+        match in_time(app.store.begin(record.id(), &new)).await {
+            Ok(payment) => charge(&app, &record, payment, faults).await,
+            Err(refused) if refused.status.is_client_error() => Ok(refused.into_response()),
+            Err(failure) => Err(failure),
+        }
     };
-    let response = charge(&app, &record, payment, faults).await?;
-    Ok(work.finish(response))
+    // The layer renews the lock for as long as the provider takes. An error of the
+    // work leaves the request unfinished, and a retry or the recovery finishes it.
+    record.run(work).await
     // ANCHOR_END: pay
 }
 
@@ -53,7 +54,7 @@ pub(crate) async fn charge(
     // An interrupted attempt may have charged the account. If it was declined, this
     // demo charges again, and relies on a provider that never forgets a payment id.
     // Real providers forget, so in your own service, treat a decline as final.
-    let was_charged = record.unfinished_since().is_some() && provider.has_charge(&payment).await?;
+    let was_charged = record.is_rerun() && provider.has_charge(&payment).await?;
     let response = if was_charged || provider.charge(&payment, faults).await? {
         payment.status = "charged".into();
         (StatusCode::CREATED, Json(&payment)).into_response()

@@ -42,14 +42,14 @@ fn the_router_of_this_test_is_that_of_the_guide() {
 }
 
 fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Error>> {
-    let once = IdempotencyLayer::new(redlock.clone(), records)
+    let layer = IdempotencyLayer::new(redlock.clone(), records);
+    let once = layer
         .caller(key::extension(|user: &User| user.0.clone()))
-        .wait(Duration::from_secs(15)) // longer than a slow payment, and than the TTL
-        .log_requests(true) // paths and callers are logged, so they must hold no secret
-        // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
-        // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
-        // Remove this call if your provider has no idempotency keys, because a lookup can come too early.
-        .rerun_after(std::time::Duration::ZERO)
+        .wait(Duration::from_secs(15)) // longer than a slow payment and the TTL
+        .log_requests(true) // logs paths and callers, so keep secrets out of them
+        // Safe only because `pay` looks for the earlier charge. The delay lasts
+        // until that charge appears in the provider's search.
+        .rerun_after(Duration::from_mins(70))
         .keep_for(Duration::MAX) // never forget a payment
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new()
@@ -59,8 +59,17 @@ fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Erro
     Ok(app)
 }
 
+// Only `main` calls the next three functions.
 fn address() -> &'static str {
     "127.0.0.1:0"
+}
+
+fn delay() -> Duration {
+    Duration::MAX
+}
+
+fn time_limit() -> Duration {
+    Duration::MAX
 }
 
 struct Shop;
@@ -76,8 +85,6 @@ impl Service for Shop {
 }
 
 mod provider {
-    use std::time::SystemTime;
-
     use axum::http::StatusCode;
     use tower_redlock_test as crash_test;
 
@@ -88,11 +95,7 @@ mod provider {
         convert(answer.map_err(|_| StatusCode::BAD_GATEWAY)?)
     }
 
-    pub(super) async fn find(
-        reference: &str,
-        _cents: u64,
-        _since: SystemTime,
-    ) -> Result<Option<Decision>, StatusCode> {
+    pub(super) async fn find(reference: &str, _cents: u64) -> Result<Option<Decision>, StatusCode> {
         let answer = crash_test::find(reference).await;
         answer.map_err(|_| StatusCode::BAD_GATEWAY)?.map(convert).transpose()
     }

@@ -9,9 +9,9 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::post;
-use redlock_core::{LockError, Redlock};
+use redlock_core::LockError;
 use tokio::time::sleep;
-use tower_redlock::{LockScope, RedlockLayer, key};
+use tower_redlock::{LockScope, Redlock, RedlockLayer, key};
 
 use crate::accounts::{Withdrawal, fence};
 use crate::app::App;

@@ -11,9 +11,10 @@ use std::time::Duration;
 use axum::Json;
 use redlock_core::config::{ConfigError, Safety};
 use redlock_core::testing::Cluster;
-use redlock_core::{Guard, LockError, Redlock};
+use redlock_core::{Guard, LockError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
+use tower_redlock::Redlock;
 
 use crate::extract::JsonObject;
 use crate::problem::{Problem, Result};

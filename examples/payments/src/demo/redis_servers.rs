@@ -7,10 +7,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use redlock_core::config::ConfigError;
-use redlock_core::{Config, Redlock};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
+use tower_redlock::{Config, Redlock};
 
 const MAX_START_TIME: Duration = Duration::from_secs(30);
 

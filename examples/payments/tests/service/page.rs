@@ -227,7 +227,7 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
     assert_readable_code(&browser).await;
 
     press(&browser, "Pay slowly and retry").await;
-    see(&browser, "pay-code", "begin_work").await;
+    see(&browser, "pay-code", "record.run").await;
     assert_readable_code(&browser).await;
 
     browser.find(By::Id("without-lock")).await.unwrap().click().await.unwrap();

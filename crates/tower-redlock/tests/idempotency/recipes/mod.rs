@@ -25,6 +25,8 @@ mod own_keys;
 mod own_middleware;
 #[cfg(feature = "bb8-redis")]
 mod pool;
+#[cfg(all(feature = "serve", any(feature = "postgres", feature = "sqlite")))]
+mod process;
 mod readme_payment;
 mod recovery;
 mod rendered_errors;

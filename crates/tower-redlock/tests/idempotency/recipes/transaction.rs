@@ -25,7 +25,7 @@ async fn order(State(database): State<SqlitePool>, record: PendingRecord) -> Res
     let commit = async {
         // With a `PgPool`, call `begin()` instead.
         let mut transaction = database.begin_with("BEGIN IMMEDIATE").await?;
-        work(&mut transaction).await?; // all of it in this transaction: no call to a payment provider
+        work(&mut transaction).await?; // all of it, and no call to a provider
         let response = StatusCode::CREATED.into_response();
         let response = record.save_in(&mut transaction, response).await?;
         transaction.commit().await?;

@@ -1,6 +1,6 @@
 //! The handler that answers each payment with a 202.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::http::{Request, StatusCode, header::LOCATION};
 use axum::response::{IntoResponse, Response};
@@ -47,9 +47,7 @@ impl Service for Shop {
     /// Stands in for the webhook.
     async fn job(&self, _: Redlock, _: MemoryRecords) -> Result<(), BoxError> {
         for reference in payments::references(Booking::Open) {
-            if let Ok(Some(decision)) =
-                provider::find(&reference, 500, SystemTime::UNIX_EPOCH).await
-            {
+            if let Ok(Some(decision)) = provider::find(&reference, 500).await {
                 payments::book(&reference, &decision).await?;
             }
         }

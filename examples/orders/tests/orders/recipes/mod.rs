@@ -26,7 +26,7 @@ fn the_manual_prints_these_recipes() {
 fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer {
     IdempotencyLayer::new(redlock, records)
         .caller(|_: &Parts| "alice")
-        .rerun_after(Duration::ZERO)
+        .rerun_after(Duration::ZERO) // the fake provider has idempotency keys
         .keep_for(Duration::MAX)
 }
 
@@ -49,8 +49,6 @@ pub(crate) enum Decision {
 }
 
 mod provider {
-    use std::time::SystemTime;
-
     use tower_redlock_test as fake;
 
     use super::{Decision, StatusCode};
@@ -79,19 +77,11 @@ mod provider {
         answer.map(Charge::new).map_err(|_| StatusCode::BAD_GATEWAY)
     }
 
-    pub async fn find_charge(
-        reference: &str,
-        _cents: u64,
-        _: SystemTime,
-    ) -> Result<Option<Charge>, StatusCode> {
+    pub async fn find_charge(reference: &str, _cents: u64) -> Result<Option<Charge>, StatusCode> {
         Ok(fake::find(reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?.map(Charge::new))
     }
 
-    pub async fn find(
-        reference: &str,
-        cents: u64,
-        since: SystemTime,
-    ) -> Result<Option<Decision>, StatusCode> {
-        find_charge(reference, cents, since).await?.map(Charge::decided).transpose()
+    pub async fn find(reference: &str, cents: u64) -> Result<Option<Decision>, StatusCode> {
+        find_charge(reference, cents).await?.map(Charge::decided).transpose()
     }
 }

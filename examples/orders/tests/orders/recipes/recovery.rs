@@ -22,7 +22,7 @@ async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
     payments::open(reference, 500).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let earlier = match record.unfinished_since() {
         Some(since) if since + 24 * HOUR < SystemTime::now() => return Err(StatusCode::CONFLICT),
-        Some(since) => provider::find(reference, 500, since).await?,
+        Some(_) => provider::find(reference, 500).await?,
         None => None,
     };
     let decision = match earlier {

@@ -3,33 +3,36 @@
 // The recipe begins.
 /// POST /payments, under the layer of "A complete payment service".
 async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCode> {
-    let cents: u64 = cents.parse().map_err(|error| {
+    let cents = cents.parse::<u64>().map_err(|error| {
         tracing::info!(%error, "the amount is not a number");
         StatusCode::BAD_REQUEST
     })?;
     let reference = &record.id().reference();
 
-    let work = record.begin_work();
-    // Before the charge, because its webhook may arrive at once.
-    let saved_cents = match record.unfinished_since() {
-        Some(_) => payments::open_unless_declined(reference, cents).await,
-        None => payments::open(reference, cents).await,
+    let work = async {
+        // Before the charge, because its webhook may arrive at once.
+        let saved_cents = if record.is_rerun() {
+            payments::open_unless_declined(reference, cents).await
+        } else {
+            payments::open(reference, cents).await
+        };
+        if saved_cents.map_err(database_failed)? != cents {
+            let status = StatusCode::UNPROCESSABLE_ENTITY;
+            let refusal = (status, "this key has another amount\n");
+            return Ok(record.discard(refusal.into_response()));
+        }
+        let charge = if record.is_rerun()
+            && let Some(charge) = provider::find_charge(reference, cents).await?
+        {
+            charge
+        } else {
+            provider::start_charge(reference, cents).await?
+        };
+        book(reference, charge.decision).await?;
+        let location = [(LOCATION, format!("/payments/{reference}"))];
+        Ok((StatusCode::ACCEPTED, location).into_response())
     };
-    if saved_cents.map_err(database_failed)? != cents {
-        let refusal = (StatusCode::UNPROCESSABLE_ENTITY, "this key has another amount\n");
-        return Ok(record.discard(refusal.into_response()));
-    }
-    let earlier = match record.unfinished_since() {
-        Some(since) => provider::find_charge(reference, cents, since).await?,
-        None => None,
-    };
-    let charge = match earlier {
-        Some(charge) => charge,
-        None => provider::start_charge(reference, cents).await?,
-    };
-    book(reference, charge.decision).await?;
-    let accepted = (StatusCode::ACCEPTED, [(LOCATION, format!("/payments/{reference}"))]);
-    Ok(work.finish(accepted.into_response()))
+    record.run(work).await
 }
 // The recipe ends.
 
@@ -40,7 +43,7 @@ async fn book(reference: &str, decision: Option<Decision>) -> Result<(), StatusC
 }
 
 fn database_failed(error: impl std::fmt::Display) -> StatusCode {
-    tracing::error!(error = error.to_string(), "the table of payments can't be read or written");
+    tracing::error!(error = error.to_string(), "the table of payments has failed");
     StatusCode::SERVICE_UNAVAILABLE
 }
 // The recipe ends.

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "the guide's `main` needs Redis, so it is not called")]
 
-use crate::{Store, is_replayed, keyed, once, send};
+use crate::{is_replayed, keyed, send};
 
 include!("program.rs");
 
@@ -10,11 +10,18 @@ fn address() -> &'static str {
     "127.0.0.1:0"
 }
 
+fn delay() -> Duration {
+    Duration::from_mins(70)
+}
+
+fn time_limit() -> Duration {
+    Duration::from_secs(60)
+}
+
 /// Charges the card without answering, and refuses the first search.
 mod provider {
     use std::cell::Cell;
     use std::future::{Ready, ready};
-    use std::time::SystemTime;
 
     use http::StatusCode;
 
@@ -30,11 +37,7 @@ mod provider {
         ready(Err(StatusCode::GATEWAY_TIMEOUT))
     }
 
-    pub(super) fn find(
-        _: &str,
-        _: u64,
-        _: SystemTime,
-    ) -> Ready<Result<Option<Decision>, StatusCode>> {
+    pub(super) fn find(_: &str, _: u64) -> Ready<Result<Option<Decision>, StatusCode>> {
         if IS_LIMITED.replace(false) {
             return ready(Err(StatusCode::TOO_MANY_REQUESTS));
         }
@@ -42,16 +45,18 @@ mod provider {
     }
 }
 
-#[tokio::test]
-async fn the_429_of_a_search_is_not_stored_for_a_charged_payment() {
-    let layer = once(&Store::default()).rerun_after(Duration::ZERO);
-    let app = Router::new().route("/", post(pay)).layer(layer);
+#[tokio::test(start_paused = true)]
+async fn the_429_of_a_search_is_not_stored_for_a_charged_payment_and_the_delay_starts_again() {
+    let records = tower_redlock::records::MemoryRecords::new();
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers();
+    let app = Router::new().route("/", post(pay)).layer(layer.rerun_after(delay()));
 
-    for status in [504, 429, 201] {
+    for status in [504, 409, 429, 409, 201] {
         let response = send(&app, keyed("k"), "500").await;
 
         assert_eq!(response.status(), status);
         assert!(!is_replayed(&response));
+        tokio::time::sleep(Duration::from_mins(71)).await;
     }
     assert_eq!(provider::CHARGES.get(), 1);
 }

@@ -1,5 +1,7 @@
 //! The program of `docs/once/payment-service.md`.
 
+#[cfg(all(feature = "postgres", feature = "serve", feature = "sqlite"))]
+mod lagging_search;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod lookup;
 #[cfg(all(feature = "serve", feature = "sqlite"))]

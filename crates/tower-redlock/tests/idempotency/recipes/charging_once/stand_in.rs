@@ -1,6 +1,5 @@
 //! The guide's stand-in for a provider, which its readers take as the model for their own search.
 
-use std::time::SystemTime;
 use std::{env, fs};
 
 use http::StatusCode;
@@ -15,43 +14,47 @@ use crate::recipes::shop::Decision;
 mod provider {
     use std::fs::{File, read_to_string};
     use std::io::{ErrorKind, Write};
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use axum::http::StatusCode;
 
     use super::Decision;
 
-    /// Send `reference` to a real provider as the idempotency key, and as your reference of the charge.
+    /// Send `reference` to a real provider as your reference of the charge, and
+    /// as the idempotency key if the provider has such keys.
     pub async fn charge(reference: &str, cents: u64) -> Result<Decision, StatusCode> {
         let is_paid = cents <= 100_000;
-        let line = format!("{reference} {} {cents}\n", if is_paid { "paid" } else { "declined" });
+        let state = if is_paid { "paid" } else { "declined" };
+        let line = format!("{reference} {state} {cents}\n");
         let file = File::options().create(true).append(true).open("charges.txt");
-        file.and_then(|mut file| file.write_all(line.as_bytes())).map_err(bad_gateway)?;
+        let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
+        written.map_err(bad_gateway)?;
         tokio::time::sleep(Duration::from_secs(3)).await;
         Ok(if is_paid { Decision::Paid } else { Decision::Declined })
     }
 
-    /// Search a real provider's charges for the reference, whatever their state. If you limit the search
-    /// in time, begin well before `_since`, because clocks differ. `None` leads to a new charge, so
-    /// return an error if the search fails or finds a pending charge. A charge for a different
-    /// amount is an error too, unless a charge for the requested amount is paid.
-    pub async fn find(reference: &str, cents: u64, _since: SystemTime) -> Result<Option<Decision>, StatusCode> {
+    /// Search a real provider's charges for the reference, whatever their state.
+    /// `None` leads to a new charge, so return an error if the search fails or
+    /// finds a pending charge. A charge for a different amount is an error too,
+    /// unless a charge for the requested amount is paid.
+    pub async fn find(reference: &str, cents: u64) -> Result<Option<Decision>, StatusCode> {
         let charges = match read_to_string("charges.txt") {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             charges => charges.map_err(bad_gateway)?,
         };
         let mut found = None;
         let mut has_other_amount = false;
-        for charge in charges.lines().filter(|line| line.split(' ').next() == Some(reference)) {
+        let has_reference = |line: &&str| line.split(' ').next() == Some(reference);
+        for charge in charges.lines().filter(has_reference) {
             if charge.split(' ').nth(2) != Some(&cents.to_string()) {
                 has_other_amount = true;
                 continue;
             }
             match charge.split(' ').nth(1) {
                 Some("paid" | "refunded") => return Ok(Some(Decision::Paid)),
-                // The search continues, because another charge with this reference may be paid.
+                // Keep searching, because another of these charges may be paid.
                 Some("declined") => found = Some(Decision::Declined),
-                _ => return Err(bad_gateway("the charge is pending, and may still be paid")),
+                _ => return Err(bad_gateway("the charge is pending")),
             }
         }
         if has_other_amount {
@@ -61,7 +64,7 @@ mod provider {
     }
 
     fn bad_gateway(error: impl std::fmt::Display) -> StatusCode {
-        tracing::error!(error = error.to_string(), "the provider has given no decision");
+        tracing::error!(error = error.to_string(), "the provider gave no decision");
         StatusCode::BAD_GATEWAY
     }
 }
@@ -78,7 +81,7 @@ async fn the_search_of_the_guide_has_no_decision_for_a_charge_that_may_still_be_
     own_process!();
     let folder = tempfile::tempdir().unwrap();
     env::set_current_dir(&folder).unwrap();
-    let find = async |cents| provider::find("ab", cents, SystemTime::now()).await;
+    let find = async |cents| provider::find("ab", cents).await;
     assert_eq!(find(999_999).await, Ok(None));
     assert_eq!(provider::charge("ab", 999_999).await, Ok(Decision::Declined));
     assert_eq!(find(999_999).await, Ok(Some(Decision::Declined)));
@@ -122,6 +125,6 @@ async fn the_search_of_the_guide_takes_no_decision_from_a_charge_of_another_amou
         ("cd paid 500", Ok(None)),
     ] {
         fs::write("charges.txt", charges).unwrap();
-        assert_eq!(provider::find("ab", 70_000, SystemTime::now()).await, expected, "{charges}");
+        assert_eq!(provider::find("ab", 70_000).await, expected, "{charges}");
     }
 }

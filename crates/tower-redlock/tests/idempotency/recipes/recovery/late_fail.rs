@@ -29,7 +29,7 @@ const AFTER_FAIL: Duration = Duration::from_secs(25);
 async fn interrupted_shop() -> Shop {
     let shop = Shop::new();
     assert_eq!(shop.pay(PENDING, "call").await, 502);
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     FAILING.take();
     DELAY.set(SLOW_CALL);
     shop
@@ -96,7 +96,7 @@ async fn a_payment_whose_retry_is_interrupted_before_its_charge_fails_in_a_later
     assert_eq!(status, 502);
     assert_eq!(books(), [Booking::Open]);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(books(), [Booking::Failed]);
 }

@@ -3,7 +3,7 @@
 mod late_fail;
 mod statements;
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -26,62 +26,15 @@ use crate::support::text;
 use crate::test_store::Expiring;
 use crate::{Store, is_replayed, keyed, send};
 
-#[rustfmt::skip]
-async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCode> {
-    // The recipe begins.
-    let cents = cents.parse::<u64>().map_err(|error| {
-        tracing::info!(%error, "the amount is not a number");
-        StatusCode::BAD_REQUEST
-    })?;
-    // The provider's reference of this payment, which is the same in each retry.
-    let reference = &record.id().reference();
-
-    // From here on, an error is not stored, and the retry runs this handler again.
-    let work = record.begin_work();
-    // The recipe ends.
-    // The recipe begins.
-    // Right after `begin_work`, so that the reference is stored before the charge:
-    let saved_cents = payments::open(reference, cents).await.map_err(unavailable)?;
-    if saved_cents != cents {
-        let refusal = (StatusCode::UNPROCESSABLE_ENTITY, "this key has another amount\n");
-        return Ok(record.discard(refusal.into_response()));
-    }
-    // The recipe ends.
-    // The recipe begins.
-    // If an earlier run was interrupted, the provider may already have its charge.
-    let earlier = match record.unfinished_since() {
-        Some(since) => provider::find(reference, cents, since).await?,
-        None => None,
-    };
-    let decision = match earlier {
-        Some(decision) => decision,
-        None => provider::charge(reference, cents).await?,
-    };
-    // The recipe ends.
-    // The recipe begins.
-    // In place of the handler's last expression:
-    payments::book(reference, &decision).await.map_err(unavailable)?;
-    Ok(work.finish(match decision {
-        Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")).into_response(),
-        Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n").into_response(),
-    }))
-    // The recipe ends.
-}
-
-// The recipe begins.
-fn unavailable(error: impl std::fmt::Debug) -> StatusCode {
-    tracing::error!(?error, "the table of payments can't be changed");
-    StatusCode::SERVICE_UNAVAILABLE
-}
-// The recipe ends.
-
+include!("handler.rs");
 include!("task.rs");
 
 #[rustfmt::skip]
 #[allow(clippy::let_and_return)]
 fn start_recovery(once: &IdempotencyLayer) -> JoinHandle<()> {
     // The recipe begins.
-    let min_age = Duration::from_mins(15); // this long after an attempt began, the search finds its charge
+    // This long after a run began, the provider's search shows its charge.
+    let min_age = Duration::from_mins(71);
     let task = tokio::spawn(once.recovery().run(min_age, recover));
     // The recipe ends.
     task
@@ -108,13 +61,11 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
 }
 
 #[test]
-fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
-    let pages = [
-        include_str!("../../../../../../docs/once/payment-service.md"),
-        include_str!("../../../../src/idempotency/recovery.rs"),
-    ];
-    assert_printed(&pages.concat(), include_str!("mod.rs"));
-    assert_printed(&pages.concat(), include_str!("task.rs"));
+fn the_api_docs_have_the_recovery_that_is_tested() {
+    let docs = include_str!("../../../../src/idempotency/recovery.rs");
+    assert_printed(docs, include_str!("mod.rs"));
+    assert_printed(docs, include_str!("handler.rs"));
+    assert_printed(docs, include_str!("task.rs"));
 }
 
 struct Shop {
@@ -140,10 +91,7 @@ impl Shop {
     }
 
     fn app(&self) -> Router {
-        let refund = async |record: PendingRecord| {
-            let _work = record.begin_work();
-            StatusCode::BAD_GATEWAY
-        };
+        let refund = async |_: PendingRecord| StatusCode::BAD_GATEWAY;
         Router::new().route("/", post(pay)).route("/refunds", post(refund)).layer(self.once.clone())
     }
 
@@ -154,12 +102,12 @@ impl Shop {
         status
     }
 
-    /// Records have the time of the system, which virtual time does not move.
-    async fn an_hour_later(&self) {
+    /// Backdates the records, so that the passes of two hours need not run.
+    async fn two_hours_later(&self) {
         self.change_attempts(|attempt| {
             let old =
-                Attempt::new(attempt.fingerprint, attempt.started_at - 3600, attempt.expires_at);
-            old.with_latest_at(attempt.latest_at.map(|time| time - 3600))
+                Attempt::new(attempt.fingerprint, attempt.started_at - 7200, attempt.expires_at);
+            old.with_latest_at(attempt.latest_at.map(|time| time - 7200))
         })
         .await;
     }
@@ -213,7 +161,7 @@ async fn the_recovery_books_a_charge_of_the_guide_and_leaves_other_routes_alone(
         assert_eq!(send(&shop.app(), keyed("order-1").uri("/refunds"), "").await.status(), 502);
         assert_eq!(shop.pay(cents, "answer").await, 502);
 
-        shop.an_hour_later().await;
+        shop.two_hours_later().await;
         assert_eq!(shop.recover("").await, 1);
         assert_eq!(books(), vec![Booking::Decided(decision)]);
 
@@ -234,7 +182,7 @@ async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
         assert_eq!(charges(), 0);
         assert_eq!(shop.pay(PAID, "book").await, 503);
 
-        shop.an_hour_later().await;
+        shop.two_hours_later().await;
         assert_eq!([shop.recover(failing).await, shop.recover("").await], [1, 0], "{failing}");
         assert_eq!(books(), vec![Booking::Decided(Decision::Paid)]);
         assert_eq!(charges(), 1);
@@ -247,12 +195,12 @@ async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_
 
     assert_eq!(shop.pay(PAID, "call").await, 502);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.pay(PAID, "call").await, 502);
     assert_eq!(shop.recover("").await, 1);
     assert_eq!(books(), vec![Booking::Open]);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(books(), vec![Booking::Failed]);
     assert_eq!(shop.pay(PAID, "").await, 201);
@@ -267,12 +215,12 @@ async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_th
     assert_eq!(shop.pay("90000", "call").await, 502);
     assert_eq!(shop.pay(PAID, "").await, 422);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(books(), vec![Booking::Failed]);
     assert_eq!(shop.pay(PAID, "answer").await, 502);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(text(send(&shop.app(), keyed("order-1"), PAID).await).await, "charged 500 cents\n");
 }
@@ -303,7 +251,7 @@ async fn the_task_books_the_charged_amount_if_another_amount_is_interrupted_befo
     assert_eq!(shop.pay("90000", "open").await, 503);
     assert_eq!(shop.pay("90000", "").await, 422);
 
-    shop.an_hour_later().await;
+    shop.two_hours_later().await;
     assert_eq!(shop.recover("").await, 0);
 
     assert_eq!(books(), [Booking::Decided(Decision::Paid)]);
@@ -365,7 +313,7 @@ async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
 
         for _attempt in 0..2 {
             assert_eq!(shop.pay(PENDING, "").await, 502);
-            shop.an_hour_later().await;
+            shop.two_hours_later().await;
             assert_eq!(shop.recover("").await, 1);
             assert_eq!(books(), vec![Booking::Open]);
         }
@@ -385,7 +333,7 @@ async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_th
 
         assert_eq!(shop.pay(PAID, "call").await, 502);
 
-        shop.an_hour_later().await;
+        shop.two_hours_later().await;
         let (id, listed) = shop.once.recovery().unfinished(1).await.unwrap()[0];
         let search_began = Instant::now();
         if is_retried {
@@ -460,7 +408,7 @@ async fn pending_charges_starve_newer_requests_unless_the_recovery_keeps_to_the_
                 assert_eq!(send(&shop.app(), keyed(&key.to_string()), cents).await.status(), 502);
             }
             sleep(MINUTE).await;
-            shop.an_hour_later().await;
+            shop.two_hours_later().await;
         }
 
         let mut searches = Vec::new();

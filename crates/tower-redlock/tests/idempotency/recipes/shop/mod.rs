@@ -65,8 +65,6 @@ pub(super) fn reset() {
 
 /// Compares whole references. It has forgotten all idempotency keys, so each call charges.
 pub(super) mod provider {
-    use std::time::SystemTime;
-
     use http::StatusCode;
 
     use super::{CHARGES, DECLINED, Decision, PENDING, delay, step};
@@ -90,7 +88,6 @@ pub(super) mod provider {
     pub(crate) async fn find_charge(
         reference: &str,
         cents: u64,
-        _: SystemTime,
     ) -> Result<Option<Charge>, StatusCode> {
         delay().await;
         step("search").map_err(|_| StatusCode::BAD_GATEWAY)?;
@@ -107,12 +104,8 @@ pub(super) mod provider {
         start_charge(reference, cents).await?.decision.ok_or(StatusCode::BAD_GATEWAY)
     }
 
-    pub(crate) async fn find(
-        reference: &str,
-        cents: u64,
-        since: SystemTime,
-    ) -> Result<Option<Decision>, StatusCode> {
-        let found = find_charge(reference, cents, since).await?;
+    pub(crate) async fn find(reference: &str, cents: u64) -> Result<Option<Decision>, StatusCode> {
+        let found = find_charge(reference, cents).await?;
         found.map(|charge| charge.decision.ok_or(StatusCode::BAD_GATEWAY)).transpose()
     }
 }

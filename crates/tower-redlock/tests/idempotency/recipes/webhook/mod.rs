@@ -1,5 +1,8 @@
 //! The recipe of `docs/once/webhooks.md`.
 
+#[cfg(all(feature = "postgres", feature = "serve"))]
+mod credits;
+
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
@@ -24,16 +27,19 @@ use super::{MINUTE, faulty, status_of};
 use crate::support::redlock_on;
 use crate::{Work, is_replayed, send};
 
-// The recipe begins.
+/// The guide's layers around the handler of these tests, which needs no database.
 fn stripe(redlock: Redlock, records: impl RecordStore) -> Result<Router, LockError> {
+    // The recipe begins.
     let once = IdempotencyLayer::new(redlock, records)
         .webhooks(EventId::field("id"))
         .wait(Duration::from_secs(15)) // events of one object take turns
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let app = Router::new().route("/stripe", post(handle)).route_layer(once);
-    Ok(app.route_layer(from_fn(check_signature))) // the last layer runs first
+    // The recipe ends.
+    Ok(app.route_layer(from_fn(check_signature)))
 }
 
+// The recipe begins.
 #[derive(serde::Deserialize)]
 struct Event {
     id: String,
@@ -143,10 +149,7 @@ async fn deliver_together(
 
 #[test]
 fn the_guide_has_the_webhook_that_is_tested() {
-    assert_printed(
-        include_str!("../../../../../docs/once/webhooks.md"),
-        include_str!("webhook.rs"),
-    );
+    assert_printed(include_str!("../../../../../../docs/once/webhooks.md"), include_str!("mod.rs"));
 }
 
 #[tokio::test(start_paused = true)]
