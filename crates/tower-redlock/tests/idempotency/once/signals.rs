@@ -1,29 +1,31 @@
 //! Which calls `serve` finishes when its process is asked to stop.
 
 use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 use axum::Router;
+use axum::routing::post;
 use futures_util::future::join_all;
 use http::Request;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, eventually, own_process};
 use rustix::process::{Signal, getpid, kill_process};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{pause, resume, sleep, timeout};
 use tower_redlock::once::{ErrorKind, Once};
 use tower_redlock::records::RecordStore;
 use tower_redlock::stop_signal;
 
-use super::{Provider, in_memory, invoices};
+use super::{Provider, SECOND, in_memory, invoices};
 use crate::Store;
-use crate::support::Client;
+use crate::support::{Client, Gate};
 
 type Server = JoinHandle<io::Result<()>>;
 
-type Stop = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Returns after the server has answered, so it listens to signals by then.
 async fn start(redlock: impl Into<Redlock>, stop: Option<Stop>) -> Server {
@@ -125,6 +127,58 @@ async fn sigterm_leaves_the_calls_of_a_server_that_keeps_running_alone() {
 
     drop(stop);
     ended(running).await;
+    assert!(is_stopping(&invoices).await);
+}
+
+#[tokio::test]
+async fn an_idle_server_does_not_refuse_the_calls_that_the_handlers_of_another_server_make() {
+    own_process!();
+    let (invoices, _) = in_memory();
+    let before_call = Gate::default();
+    let handler = {
+        let before_call = before_call.clone();
+        async move || {
+            before_call.pass().await;
+            is_stopping(&invoices).await.to_string()
+        }
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let app = Router::new().route("/", post(handler));
+    let api = tokio::spawn(tower_redlock::serve(listener, app, Redlock::in_memory()).into_future());
+    let metrics = start(Redlock::in_memory(), None).await;
+    let shut_down = async {
+        before_call.entered().await;
+        terminate();
+        let is_closed = async || TcpStream::connect(address).await.is_err();
+        eventually(HANG, "the listener is closed", is_closed).await;
+        // In paused time, the sleep ends only when the idle server has got as far as it can.
+        pause();
+        sleep(SECOND).await;
+        resume();
+        before_call.open();
+    };
+
+    let request = async { Client::connect(address).await.send(Request::post("/"), "").await };
+    let (is_refused, ()) = tokio::join!(request, shut_down);
+
+    assert_eq!(is_refused.body(), "false");
+    ended(api).await;
+    ended(metrics).await;
+}
+
+#[tokio::test]
+async fn a_server_that_never_stops_does_not_keep_another_from_finishing_the_calls() {
+    own_process!();
+    let (invoices, _) = in_memory();
+    let (_running, _stop) = start_with_own_stop(Redlock::in_memory()).await;
+    let stopping = start(Redlock::in_memory(), None).await;
+
+    terminate();
+    // Skip the time for which the stopping server waits for the other one.
+    pause();
+    stopping.await.unwrap().unwrap();
+
     assert!(is_stopping(&invoices).await);
 }
 
