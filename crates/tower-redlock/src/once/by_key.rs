@@ -25,8 +25,8 @@ const SETTLE_WAIT: Duration = Duration::from_secs(2);
 pub enum Status {
     /// The key has no record, so the next call runs the work.
     Missing,
-    /// A run has begun, and is within its timeout. It is in progress, or its process has crashed and
-    /// no call has noticed that yet.
+    /// A run has begun, and is within its timeout. It is in progress, or its process has crashed
+    /// and no call has noticed that yet.
     MayBeRunning,
     /// A run has ended without a value, and may have done part of the work.
     Interrupted,

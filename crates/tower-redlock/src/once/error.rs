@@ -90,8 +90,8 @@ pub enum ErrorKind {
     /// to return. Move the message to a dead-letter queue. Acknowledging it would drop the steps
     /// after the call, and the missing value may have said that the card was declined.
     AlreadyDone,
-    /// An earlier call with this key had another [input](super::Input), such as another amount. This
-    /// call did not run the work, so move the message to a dead-letter queue.
+    /// An earlier call with this key had another [input](super::Input), such as another amount.
+    /// This call did not run the work, so move the message to a dead-letter queue.
     KeyReused,
     /// The name of the `Once` or the key is empty, or the value for [`settle`](super::Once::settle)
     /// can't be stored. A retry fails in the same way, so move the message to a dead-letter queue.
@@ -131,9 +131,10 @@ impl Error {
     /// Returns how long to wait before the next call with this key. Returns `None` if waiting does
     /// not help. After [`Stopping`](ErrorKind::Stopping), another process can still run the work.
     ///
-    /// The time is a minimum, so a consumer may wait longer. While the trouble lasts, it doubles from
-    /// 1 second to 5 minutes, so that an outage does not use up the deliveries that a queue allows.
-    /// Before a rerun, it is the rest of the [delay](super::Once::rerun_after), which may be longer.
+    /// The time is a minimum, so a consumer may wait longer. While the trouble lasts, it doubles
+    /// from 1 second to 5 minutes, so that an outage does not use up the deliveries that a queue
+    /// allows. Before a rerun, it is the rest of the [delay](super::Once::rerun_after), which may
+    /// be longer.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after

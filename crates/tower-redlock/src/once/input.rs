@@ -27,8 +27,8 @@ use crate::records::run_info::InputHash;
 ///
 /// The record keeps the first 16 bytes of a SHA-256 hash, as 32 hexadecimal digits. The hash covers
 /// the 32 bytes of the record's id, and then each element of the input: its length in bytes as a
-/// big-endian `u64`, and its text. The text of an integer is decimal, and that of `()` within a tuple
-/// is empty. Nested tuples are flattened.
+/// big-endian `u64`, and its text. The text of an integer is decimal, and that of `()` within a
+/// tuple is empty. Nested tuples are flattened.
 ///
 /// The hash does not hide a short input. Somebody who can read the store finds an amount by trying
 /// all amounts.

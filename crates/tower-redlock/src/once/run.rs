@@ -176,8 +176,8 @@ impl<'s> Run<'s> {
                 }
                 Interruption::Cancelled(cancellation) => {
                     self.keep_key();
-                    // The caller may hold a lock on a resource, which the last statement of the work
-                    // still needs. A closed `Redlock` keeps such keys by itself.
+                    // The caller may hold a lock on a resource, which the last statement of the
+                    // work still needs. A closed `Redlock` keeps such keys by itself.
                     if !matches!(cancellation, Cancellation::Lost(LostReason::Closed)) {
                         caller_delay = settings.redlock.config().ttl();
                     }
@@ -198,8 +198,8 @@ impl<'s> Run<'s> {
         })
     }
 
-    /// Undoes the in-progress record of work that has returned `not_done`, and returns the error for
-    /// the caller.
+    /// Undoes the in-progress record of work that has returned `not_done`, and returns the error
+    /// for the caller.
     async fn not_done(&mut self, cause: BoxError) -> Error {
         self.undo().await;
         let Settings { telemetry, backoff, .. } = self.settings;
@@ -210,8 +210,8 @@ impl<'s> Run<'s> {
         telemetry.error(self.id, kind, Some(retry_after), Some(cause))
     }
 
-    /// Returns the backoff after a failed rerun, which grows with the age of its record. Returns zero
-    /// after a first run.
+    /// Returns the backoff after a failed rerun, which grows with the age of its record. Returns
+    /// zero after a first run.
     fn backoff_of_rerun(&self) -> Duration {
         let Some(earlier) = self.earlier else { return Duration::ZERO };
         delay_after(Duration::from_secs(unix_now().saturating_sub(earlier.started_at)))

@@ -49,8 +49,8 @@ impl Settings {
         lock_ttl(self.redlock.config())
     }
 
-    /// Returns the time until the work may run again after the run of `ended`, or `None` if it never
-    /// runs again.
+    /// Returns the time until the work may run again after the run of `ended`, or `None` if it
+    /// never runs again.
     pub(super) fn until_rerun(&self, ended: &Attempt) -> Option<Duration> {
         Some(ended.until_rerun(self.rerun_after?))
     }

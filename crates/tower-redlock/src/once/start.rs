@@ -69,8 +69,8 @@ pub(super) fn start(
                     return Err(telemetry.key_reused(id));
                 }
                 // A record with an end belongs to an interrupted run, so the call can fail without
-                // taking the lock if no rerun is due. A run without an end may be in progress or may
-                // have crashed, and only trying to take the lock shows which.
+                // taking the lock if no rerun is due. A run without an end may be in progress or
+                // may have crashed, and only trying to take the lock shows which.
                 let until_rerun = settings.until_rerun(&attempt);
                 if attempt.has_end() && until_rerun != Some(Duration::ZERO) {
                     return Err(telemetry.refused(id, until_rerun));
@@ -138,9 +138,9 @@ impl<'s> Call<'s> {
         self.settings.telemetry.error(self.id, ErrorKind::Stopping, None, None)
     }
 
-    /// Waits for the lock of the record id, whose latest run began or ended `running_for` ago. Unless
-    /// the call is nested, a shutdown ends the wait with `ErrorKind::Stopping`, because another
-    /// instance can handle the message.
+    /// Waits for the lock of the record id, whose latest run began or ended `running_for` ago.
+    /// Unless the call is nested, a shutdown ends the wait with `ErrorKind::Stopping`, because
+    /// another instance can handle the message.
     async fn lock(&mut self, running_for: Duration) -> Result<Guard, Error> {
         let settings = self.settings;
         let request = settings.redlock.lock(self.id.lock_key()).name(LOCK_NAME);
@@ -198,8 +198,8 @@ impl<'s> Call<'s> {
             (Start::Replay(finished), _) => replay(settings, id, input, finished),
             (Start::Interrupted(refusal), _) => {
                 // Store the end of a crashed run, so that `rerun_after` and `--older-than` count
-                // from a fixed time. Otherwise each call would take its own current time as the end,
-                // until the run's timeout had expired.
+                // from a fixed time. Otherwise each call would take its own current time as the
+                // end, until the run's timeout had expired.
                 if refusal.has_crashed {
                     record.store_end(refusal.ended).await;
                 }

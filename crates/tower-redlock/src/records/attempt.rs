@@ -39,7 +39,8 @@ pub struct Attempt {
     /// A text that tells an operator which work this record belongs to. A store may ignore this
     /// field.
     pub label: Label,
-    /// Further facts about the latest run. A store has to [keep this field](super::RecordStore::begin).
+    /// Further facts about the latest run. A store has to [keep this
+    /// field](super::RecordStore::begin).
     pub run_info: RunInfo,
     /// The seconds by which `MemoryRecords` has moved `started_at` back, to follow a paused clock.
     pub(crate) backdated_by: u64,

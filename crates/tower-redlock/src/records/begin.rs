@@ -60,7 +60,8 @@ pub(crate) enum Start<R> {
     /// has no token. A missing token counts as zero, so the store rejects every write to this entry
     /// under the current lock.
     NeedsToken,
-    /// The caller has lost its lock, so another holder may have written the entry since it was read.
+    /// The caller has lost its lock, so another holder may have written the entry since it was
+    /// read.
     Superseded,
 }
 

@@ -53,8 +53,8 @@ impl Attempt {
         self.ended_at(deadline.min(unix_now()), reason)
     }
 
-    /// Returns this record, changed to say that its run has ended at the Unix time `end`. The end is
-    /// never before the start of the run, whose process may have had a clock that is ahead.
+    /// Returns this record, changed to say that its run has ended at the Unix time `end`. The end
+    /// is never before the start of the run, whose process may have had a clock that is ahead.
     pub(crate) fn ended_at(mut self, end: u64, reason: EndReason) -> Self {
         if is_call(self.fingerprint) {
             self.fingerprint = ENDED;

@@ -9,9 +9,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// What an [`Attempt`](super::Attempt) knows about its latest run: its number, its timeout, a hash
 /// of its input, the delay of a rerun, and whether and why it has ended.
 ///
-/// A [store](super::RecordStore) keeps the bytes of [`encode`](Self::encode), and restores the value
-/// with [`decode`](Self::decode). The stores of this crate put the bytes where a completed record
-/// has its trailers.
+/// A [store](super::RecordStore) keeps the bytes of [`encode`](Self::encode), and restores the
+/// value with [`decode`](Self::decode). The stores of this crate put the bytes where a completed
+/// record has its trailers.
 ///
 /// ```
 /// use tower_redlock::records::{Attempt, Fingerprint, RunInfo};
@@ -154,8 +154,8 @@ pub(crate) enum EndReason {
     Dropped,
     /// The run of a call did not store its own end, so a later holder of its lock has stored one.
     Crash,
-    /// The run belongs to an HTTP request, which never stores its own end. A word of a later version
-    /// is read as this variant too.
+    /// The run belongs to an HTTP request, which never stores its own end. A word of a later
+    /// version is read as this variant too.
     Unknown,
 }
 

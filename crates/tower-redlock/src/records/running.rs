@@ -227,7 +227,8 @@ impl<W: Writer> RunningRecord<W> {
         self.save(record, true).await;
     }
 
-    /// Replaces the stored [`Attempt`] with `attempt`. Returns true if the store has confirmed that.
+    /// Replaces the stored [`Attempt`] with `attempt`. Returns true if the store has confirmed
+    /// that.
     pub(crate) async fn replace(&self, attempt: Attempt) -> bool {
         let Target { store, id, token, .. } = &self.target;
         let written = if token.is_some() {
@@ -311,8 +312,8 @@ impl Target {
         self.lease.as_ref().is_some_and(|lease| !lease.remaining().is_zero())
     }
 
-    /// Returns true if the writer had a lease, and that lease has ended. A request that runs without
-    /// a lock on the servers has no lease to lose.
+    /// Returns true if the writer had a lease, and that lease has ended. A request that runs
+    /// without a lock on the servers has no lease to lose.
     pub(super) fn has_lost_lock(&self) -> bool {
         self.lease.is_some() && !self.holds_lock()
     }

@@ -198,8 +198,8 @@ async fn check_0_2_23<T: RecordStore + Clone>(store: T) {
     assert_eq!(pay(&named, "named-api-key-finished", &[BOB, API_KEY]).await, Handled(None));
 }
 
-/// Under `previously_without_caller`, version 0.3.0 stored stand-ins, aliases and copies for its own
-/// requests. It also `continued` requests that had been interrupted without a caller.
+/// Under `previously_without_caller`, version 0.3.0 stored stand-ins, aliases and copies for its
+/// own requests. It also `continued` requests that had been interrupted without a caller.
 async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
     let named = named(&store);
     let adding = named.clone().previously_without_caller();
@@ -279,8 +279,8 @@ async fn check_0_5_0<T: RecordStore + Clone>(store: T) {
     }
 }
 
-/// Version 0.6.0 added the inputs of calls, settled values, and `RunInfo`. Each call of the samples has
-/// the input `(500, "EUR")`.
+/// Version 0.6.0 added the inputs of calls, settled values, and `RunInfo`. Each call of the samples
+/// has the input `(500, "EUR")`.
 async fn check_0_6_0<T: RecordStore + Clone>(store: T) {
     let redlock = Redlock::new(Config::memory().key_prefix("app:").build().unwrap());
     let invoices = Once::new("invoices", redlock, store.clone(), Duration::MAX);

@@ -1,5 +1,5 @@
-//! `Once`, which runs a queue message or a scheduled job once. The `worker` example tests it with real
-//! processes and signals.
+//! `Once`, which runs a queue message or a scheduled job once. The `worker` example tests it with
+//! real processes and signals.
 
 mod backoff;
 mod by_key;

@@ -19,8 +19,8 @@ use super::{MINUTE, Provider, SECOND, invoices, kind};
 use crate::Store;
 use crate::test_store::TestStore;
 
-/// Runs ten calls that take `work` each, and returns how many have a value. They begin a second apart,
-/// so that the silence meets each phase of a renewal.
+/// Runs ten calls that take `work` each, and returns how many have a value. They begin a second
+/// apart, so that the silence meets each phase of a renewal.
 async fn survivors(safety: Safety, work: Duration, silence: Duration) -> usize {
     let servers = Servers::new(safety);
     let invoices = servers.invoices();

@@ -101,8 +101,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Neither reads nor writes `Attempt::run_info`, like version 0.5.0 and the stores that users have
-    /// written for it.
+    /// Neither reads nor writes `Attempt::run_info`, like version 0.5.0 and the stores that users
+    /// have written for it.
     pub(super) fn without_run_info(self) -> Self {
         Self { drops_run_info: true, ..self }
     }

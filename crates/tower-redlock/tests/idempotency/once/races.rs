@@ -1,5 +1,5 @@
-//! Processes that are suspended or crash at the worst moment. Random faults rarely hit these moments,
-//! so each race is scripted.
+//! Processes that are suspended or crash at the worst moment. Random faults rarely hit these
+//! moments, so each race is scripted.
 
 use std::sync::Arc;
 use std::time::Duration;

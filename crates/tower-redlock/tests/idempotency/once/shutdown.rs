@@ -15,7 +15,8 @@ use super::{Provider, SECOND, invoices, kind};
 use crate::Store;
 use crate::test_store::TestStore;
 
-/// Calls `finish_jobs` and `shutdown` after a second. Returns the seconds until `finish_jobs` returned.
+/// Calls `finish_jobs` and `shutdown` after a second. Returns the seconds until `finish_jobs`
+/// returned.
 async fn stop_soon(redlock: &Redlock) -> u64 {
     let began = Instant::now();
     sleep(SECOND).await;
