@@ -30,12 +30,14 @@ async fn a_client_that_polls_two_instances_is_charged_once_after_each_kind_of_in
     let faults = [(Fault::Error(502), Some(502)), (Fault::Panic, None), (Fault::Hang, Some(500))];
     for safety in BOTH_MODES {
         for (fault, status) in faults {
-            let shop = Shop::new();
+            // The times are short, because the clients of a cluster work even while they are idle.
+            let shop = Shop { search_lag: 2 * MINUTE, ..Shop::new() };
             let cluster = Cluster::new(3);
             let records = MemoryRecords::new();
             let [first, second] = [(); 2].map(|()| {
                 let redlock = cluster.redlock_with(|config| config.safety(safety)).unwrap();
-                shop.app(delayed(&redlock, records.clone()).finish_within(MINUTE).unwrap())
+                let layer = refusing(&redlock, records.clone()).rerun_after(shop.search_lag);
+                shop.app(layer.finish_within(MINUTE / 4).unwrap())
             });
             assert_eq!(fail(&first, fault).await, status);
 
