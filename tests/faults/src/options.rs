@@ -116,8 +116,8 @@ pub struct Options {
     /// option the clocks of the clients are right.
     #[arg(long, value_parser = parse_duration, help_heading = "Faults")]
     pub max_clock_skew: Option<Duration>,
-    /// With `--client http`: replace the services in turn by processes of this program, and back.
-    /// It is the `faults` of the last release, which `scripts/build-released` builds.
+    /// With `--client http` or `worker`: replace the clients in turn by processes of this program,
+    /// and back. It is the `faults` of the last release, which `scripts/build-released` builds.
     #[serde(skip)]
     #[arg(long, value_name = "PROGRAM", requires = "client", conflicts_with_all = ["growth", "reshard"])]
     pub beside: Option<PathBuf>,
@@ -207,11 +207,13 @@ pub enum Client {
     /// and services are killed. Every charge has to be made once, and a lock has to end with its
     /// request. The service also takes payments through an idempotency layer, with declined cards,
     /// a failing argument of the handler, and clients that give up. No card may be charged twice,
-    /// and each final answer has to say whether the card was charged.
+    /// and each final answer has to say whether the card was charged. Every fourth payment goes to a
+    /// provider without idempotency keys, where only the delay of `rerun_after` protects it.
     Http,
     /// A queue worker that charges invoices through `Once`. Each invoice is sent twice, and messages
     /// are redelivered. Runs fail, hang, panic and are dropped. No invoice may be charged twice, and
-    /// no message may be acknowledged without its charge.
+    /// no message may be acknowledged without its charge. Each value that a call has returned has to
+    /// be stored, unless the store was down.
     Worker,
 }
 

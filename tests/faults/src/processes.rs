@@ -18,7 +18,7 @@ use super::growth::Sample;
 use super::locks::ABANDONED;
 use super::report::Tally;
 use super::resharding::Groups;
-use super::{CLIENT, Options};
+use super::{CLIENT, Client, Options};
 
 /// The time limit for a client to start or to end.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -119,6 +119,9 @@ impl Processes {
         let mut slots = Vec::new();
         let mut ports = Vec::new();
         for client in 0..options.clients {
+            // There are too many workers to deploy them all in a short run, so every second one
+            // begins with this version.
+            let is_upgraded = options.client == Client::Worker && client % 2 == 1;
             let job = Job {
                 options: options.clone(),
                 name: format!("c{client}"),
@@ -132,7 +135,7 @@ impl Processes {
                 },
                 seed: random.u64(..1 << 53),
                 port: free_port().expect("a free port"),
-                is_earlier: options.beside.is_some(),
+                is_earlier: options.beside.is_some() && !is_upgraded,
                 folder: folder.to_owned(),
             };
             let process = Process::start(program, &job);
@@ -207,8 +210,12 @@ impl Processes {
         slot.start_another(client, &self.program);
     }
 
-    /// Starts another client in the place of each one that has finished.
+    /// Starts another client in the place of each one that has finished. The last one gets this
+    /// version, because the last release can't end the payments at a provider without keys.
     pub(crate) async fn start_again(&self) {
+        if let Some(last) = self.slots.last() {
+            last.lock().await.job.is_earlier = false;
+        }
         for (client, slot) in self.slots.iter().enumerate() {
             slot.lock().await.start_another(client, &self.program);
         }

@@ -61,13 +61,13 @@ pub(crate) async fn serve(
         Switch::On => MethodRouter::<App>::layer(post(charge), locked),
         Switch::Off => post(charge),
     };
-    let (shop, pay) = Shop::open(redlock, job).await;
+    let (shop, payments) = Shop::open(redlock, job).await;
     let router = Router::new()
         .route("/charges", charge)
-        .route("/payments", pay)
         .route("/running/{account}", get(running))
-        .layer(CatchPanicLayer::new())
-        .with_state(app);
+        .with_state(app)
+        .merge(payments)
+        .layer(CatchPanicLayer::new());
     let listener = TcpListener::bind(("127.0.0.1", job.port)).await.expect("the port is free");
     println!("{READY}");
     let stopped = async move {

@@ -56,6 +56,26 @@ redis.call('HSET', 'invoice of receipt', receipt, invoice)
 redis.call('ZADD', 'search:' .. reference, deadline, receipt)
 return receipt";
 
+/// What has become of a value that a run has returned to its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Stored,
+    /// The call has stopped waiting for the store, and has left the write to a background task.
+    StoreWasDown,
+    NotStored,
+}
+
+impl Fate {
+    /// The key of the list with the invoices of these values, and its name in the report.
+    fn key(self) -> &'static str {
+        match self {
+            Self::Stored => "returned values that were stored",
+            Self::StoreWasDown => "returned values while the store was down",
+            Self::NotStored => "returned values that were not stored",
+        }
+    }
+}
+
 /// The server, as the harness sees it.
 #[derive(Debug)]
 pub(crate) struct Queue {
@@ -127,6 +147,14 @@ impl Queue {
         charges.violations.extend(all("acknowledged messages without their charge", &uncharged));
         charges.violations.extend(all("messages that were never acknowledged", &left));
         charges.tally.add("acknowledged messages", acknowledged.len());
+
+        for fate in [Fate::Stored, Fate::StoreWasDown, Fate::NotStored] {
+            let invoices = connection.lrange(fate.key(), 0, -1).await?;
+            charges.tally.add(fate.key(), invoices.len());
+            if fate == Fate::NotStored {
+                charges.violations.extend(all(fate.key(), &invoices));
+            }
+        }
         Ok(charges)
     }
 }
@@ -134,6 +162,8 @@ impl Queue {
 /// The server, as a worker sees it.
 #[derive(Clone, Debug)]
 pub(super) struct Backend {
+    /// The URL without faults.
+    pub(super) direct_url: String,
     pub(super) store_url: String,
     connection: MultiplexedConnection,
 }
@@ -148,6 +178,7 @@ impl Backend {
             AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
         let connection = client.get_multiplexed_async_connection_with_config(&config).await;
         Self {
+            direct_url: url.into(),
             store_url: store_url.into(),
             connection: connection.expect("the backend accepts connections"),
         }
@@ -166,6 +197,11 @@ impl Backend {
         let mut pipeline = redis::pipe();
         pipeline.atomic().hset("acknowledged", message, receipt).zrem("queue", message);
         pipeline.exec_async(&mut self.connection()).await
+    }
+
+    /// Keeps the fate on the server, because the tally of a killed worker is lost.
+    pub(super) async fn report(&self, invoice: &str, fate: Fate) -> RedisResult<()> {
+        self.connection().rpush(fate.key(), invoice).await.map(drop)
     }
 
     /// Returns the receipt, or `None` if the provider has refused a late charge.

@@ -11,11 +11,12 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, eventually};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tower_redlock::__private::id_of_call;
 use tower_redlock::once::{Context, ErrorKind, Failure, Once, not_done};
-use tower_redlock::records::{Persistence, RedisRecords};
+use tower_redlock::records::{Entry, Persistence, RecordStore, RedisRecords};
 
-use super::backend::{Backend, LAG, invoice_of};
+use super::backend::{Backend, Fate, LAG, invoice_of};
 use crate::Switch;
 use crate::processes::{Job, READY};
 use crate::report::Tally;
@@ -23,21 +24,29 @@ use crate::report::Tally;
 /// The duration of a step of the work, such as a query.
 const STEP: Duration = Duration::from_millis(5);
 
+/// For how long a call waits for the store to save its value.
+const STORE_WAIT: Duration = Duration::from_secs(5);
+
+const NAME: &str = "invoices";
+
 /// The payload of a deliberate panic.
 struct OnPurpose;
 
 struct Worker {
     invoices: Once,
     backend: Backend,
+    /// The records of `invoices`, over a connection without faults.
+    records: RedisRecords,
     looks_up: bool,
     ttl: Duration,
     tally: Mutex<Tally>,
-    /// The lock keys of runs that have not returned. A cancelled run keeps its key for one TTL.
-    unreturned: Mutex<HashSet<String>>,
+    /// The lock keys that runs may keep for one TTL after their end. A cancelled run does that, and
+    /// so does a failed run if the TTL is longer than the delay of its rerun.
+    kept: Mutex<HashSet<String>>,
 }
 
 /// Consumes messages until `stop` is set. Returns the outcomes of the calls, and the keys that
-/// cancelled runs may still keep.
+/// interrupted runs may still keep.
 pub(crate) async fn work(
     redlock: &Redlock,
     job: &Job,
@@ -45,17 +54,18 @@ pub(crate) async fn work(
 ) -> (Tally, Vec<String>) {
     let ttl = job.options.ttl;
     let backend = Backend::connect(&job.folder).await;
-    let connect =
-        async || RedisRecords::connect(&backend.store_url, Persistence::NotRequired).await;
-    let records = eventually(HANG, "the store", connect).await;
-    let invoices = Once::new("invoices", redlock.clone(), records, Duration::from_hours(24));
+    let disturbed = connect(&backend.store_url).await;
+    let invoices = Once::new(NAME, redlock.clone(), disturbed, Duration::from_hours(24));
+    let records = connect(&backend.direct_url).await;
+    records.inherit_key_prefix(redlock.config().key_prefix());
     let worker = Arc::new(Worker {
         invoices: invoices.rerun_after(LAG).timeout(3 * ttl).wait(2 * ttl),
         backend,
+        records,
         looks_up: job.options.lookup == Switch::On,
         ttl,
         tally: Mutex::default(),
-        unreturned: Mutex::default(),
+        kept: Mutex::default(),
     });
     println!("{READY}");
     let consumers = (0..job.options.tasks).map(|_| Arc::clone(&worker).consume(stop.clone()));
@@ -63,8 +73,13 @@ pub(crate) async fn work(
     let _stopped = stop.wait_for(|stop| *stop).await.map(drop);
     redlock.finish_jobs().await;
     consumers.join_all().await;
-    let kept = worker.unreturned.lock().drain().collect();
+    let kept = worker.kept.lock().drain().collect();
     (worker.tally.lock().clone(), kept)
+}
+
+async fn connect(url: &str) -> RedisRecords {
+    let connect = async || RedisRecords::connect(url, Persistence::NotRequired).await;
+    eventually(HANG, "the store", connect).await
 }
 
 impl Worker {
@@ -92,13 +107,17 @@ impl Worker {
         let is_impatient = fastrand::u8(..100) < 5;
         let patience =
             if is_impatient { STEP.mul_f64(4.0 * fastrand::f64()) } else { Duration::MAX };
-        let call = self.invoices.run(invoice, (), async |cx| {
+        let cents = 100 * invoice.parse::<u64>().expect("the number of an invoice");
+        let mut work_returned = None;
+        let call = self.invoices.run(invoice, (cents, "EUR"), async |cx| {
             let key = String::from_utf8_lossy(cx.lease().key().as_bytes()).into_owned();
-            let is_first = self.unreturned.lock().insert(key.clone());
+            let is_first = self.kept.lock().insert(key.clone());
             let result = self.charge(invoice, &cx).await;
-            if is_first {
-                self.unreturned.lock().remove(&key);
+            let releases_key = result.is_ok() || self.ttl <= LAG;
+            if is_first && releases_key {
+                self.kept.lock().remove(&key);
             }
+            work_returned = Some(Instant::now());
             result
         });
         let receipt = match timeout(patience, call).await {
@@ -108,8 +127,32 @@ impl Worker {
             Ok(Err(error)) if error.kind() == ErrorKind::AlreadyDone => 0,
             Ok(Err(error)) => return format!("{:?}", error.kind()),
         };
+        if let Some(work_returned) = work_returned {
+            let fate = self.fate_of(invoice, receipt, work_returned.elapsed()).await;
+            self.backend.report(invoice, fate).await.expect("the queue answers");
+        }
         self.backend.acknowledge(&message, receipt).await.expect("the queue answers");
         "acknowledged".into()
+    }
+
+    /// Checks the record of a call that has just returned `receipt`, and has taken `saving` after its
+    /// work. A check at the end of the run would miss a rejected value, because the second message
+    /// of the invoice reruns the work and stores the value then.
+    async fn fate_of(&self, invoice: &str, receipt: u64, saving: Duration) -> Fate {
+        let id = id_of_call(NAME, invoice);
+        let entry = loop {
+            // A suspended worker takes its own pause for a timeout.
+            match self.records.find(&id).await {
+                Ok(entry) => break entry,
+                Err(_) => sleep(STEP).await,
+            }
+        };
+        let Some(Entry::Finished(record)) = entry else {
+            return if saving >= STORE_WAIT { Fate::StoreWasDown } else { Fate::NotStored };
+        };
+        let is_same = record.body.is_some_and(|json| json == receipt.to_string());
+        // Without the lookup, a rerun may have stored the receipt of its second charge first.
+        if is_same || !self.looks_up { Fate::Stored } else { Fate::NotStored }
     }
 
     async fn charge(&self, invoice: &str, cx: &Context) -> Result<u64, Failure> {

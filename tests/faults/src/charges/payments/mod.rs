@@ -2,6 +2,10 @@
 //!
 //! No card may be charged twice, and the answer to a payment has to say whether its card was
 //! charged.
+//!
+//! The payments to [`WITH_KEYS`] rerun at once, because their provider ignores a repeated
+//! idempotency key. Those to [`WITHOUT_KEYS`] rerun after the lag of the search. A service of version
+//! 0.5.0 would rerun those at once and charge twice, so it must not have that route.
 
 mod payers;
 mod provider;
@@ -14,6 +18,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::payers::Payers;
 pub(crate) use self::provider::Provider;
 pub(super) use self::service::Shop;
+
+const WITH_KEYS: &str = "/payments";
+const WITHOUT_KEYS: &str = "/payments-without-keys";
 
 /// The time after which the provider's search finds a charge.
 const LAG: Duration = Duration::from_secs(2);
@@ -51,6 +58,11 @@ enum Mishap {
     Panic,
     /// The client closes the connection without waiting for the response.
     HangUp,
+}
+
+/// Returns true if the order is paid at a provider with idempotency keys.
+fn has_key(order: Order) -> bool {
+    !order.is_multiple_of(4)
 }
 
 fn unix_millis() -> i64 {

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tower_redlock::records::RecordStore as _;
 
 use super::provider::Provider;
-use super::{MIN_AGE, Mishap, Order, TRY, Try, unix_millis};
+use super::{MIN_AGE, Mishap, Order, TRY, Try, WITH_KEYS, WITHOUT_KEYS, has_key, unix_millis};
 use crate::charges::Charges;
 use crate::charges::request::status_of;
 use crate::report::{Tally, all};
@@ -94,9 +94,14 @@ impl Payers {
     pub(crate) async fn settle(self, charges: &mut Charges) {
         let orders = || (0..).zip(self.paying.payments.lock().clone());
         let open = orders().filter(|(_, payment)| !payment.is_replayed);
-        let come_back = async |(order, _)| {
+        let come_back = async |(order, _): (Order, Payment)| {
             self.paying.tally.lock().count("clients that gave up and returned");
-            let _late = timeout(SETTLED, self.paying.pay(order, usize::MAX, || None)).await;
+            let until_replayed = async {
+                while !self.paying.payments.lock()[order as usize].is_replayed {
+                    self.paying.pay(order, 1, || None).await;
+                }
+            };
+            let _late = timeout(SETTLED, until_replayed).await;
         };
         stream::iter(open).for_each_concurrent(RETURNING, come_back).await;
         let paid = self.provider.paid().await.expect("the provider can be read");
@@ -105,6 +110,8 @@ impl Payers {
         charges.payments = self.paying.tally.lock().clone();
         charges.payments.add("requested", orders().count());
         charges.payments.add("paid", paid.len());
+        let without_key = paid.keys().filter(|order| !has_key(**order));
+        charges.payments.add("paid without a key", without_key.count());
         let mut check = |what, is_wrong: fn(&Payment, u32) -> bool| {
             let times = |order| paid.get(order).copied().unwrap_or(0);
             let payments: Vec<_> = orders().collect();
@@ -168,10 +175,12 @@ impl Paying {
         })
     }
 
-    /// Sends the request until it is replayed, at most `tries` times.
+    /// Sends the request until it is replayed, at most `tries` times. The client gives up if a
+    /// service of the last release lacks its route.
     async fn pay(&self, order: Order, tries: usize, mishap: impl Fn() -> Option<Mishap>) {
         for _ in 0..tries {
-            if let Some((status, is_replayed)) = self.send(order, mishap()).await {
+            let response = self.send(order, mishap()).await;
+            if let Some((status, is_replayed)) = response {
                 let kind = if is_replayed { "replay" } else { "answer" };
                 self.tally.lock().count(&format!("{kind} {status}"));
                 let payment = &mut self.payments.lock()[order as usize];
@@ -184,6 +193,9 @@ impl Paying {
                 }
             }
             sleep(Duration::from_millis(fastrand::u64(5..100))).await;
+            if let Some((404, _)) = response {
+                return;
+            }
         }
     }
 
@@ -192,8 +204,9 @@ impl Paying {
         let port = *fastrand::choice(&self.ports)?;
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
         let this = serde_json::to_string(&Try { mishap, sent_at: unix_millis() }).expect("JSON");
+        let path = if has_key(order) { WITH_KEYS } else { WITHOUT_KEYS };
         let request = format!(
-            "POST /payments HTTP/1.1\r\nhost: shop\r\nidempotency-key: order-{order}\r\n{TRY}: {this}\r\n\
+            "POST {path} HTTP/1.1\r\nhost: shop\r\nidempotency-key: order-{order}\r\n{TRY}: {this}\r\n\
              content-length: 10\r\nconnection: close\r\n\r\n{order:010}"
         );
         stream.write_all(request.as_bytes()).await.ok()?;

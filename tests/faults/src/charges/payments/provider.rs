@@ -1,5 +1,5 @@
-//! The payment provider. It remembers idempotency keys for a while, and its search lags behind its
-//! charges.
+//! The payment provider. It remembers the idempotency keys of most orders for a while, and its
+//! search lags behind its charges.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::path::Path;
 use sqlx::{SqlitePool, query, query_as, query_scalar};
 use tower_redlock::records::SqlRecords;
 
-use super::{LAG, Order, unix_millis};
+use super::{LAG, Order, has_key, unix_millis};
 use crate::charges::ledger::open_file;
 
 const TABLES: [&str; 2] = [
@@ -15,6 +15,13 @@ const TABLES: [&str; 2] = [
      order_number INTEGER NOT NULL, is_paid INTEGER NOT NULL, found_from INTEGER NOT NULL)",
     "CREATE INDEX IF NOT EXISTS decisions_by_reference ON decisions (reference)",
 ];
+
+/// Without a key, a charge is refused if it arrives after the time at which the search has to find
+/// it, as the lag of a provider promises. A suspended service could otherwise charge at any time.
+const CHARGE_WITHOUT_KEY: &str = "INSERT INTO decisions SELECT NULL, ?1, ?2, ?3, ?4
+     WHERE (julianday('now') - julianday('1970-01-01')) * 86400000 < ?4";
+
+const CHARGE_WITH_KEY: &str = "INSERT OR IGNORE INTO decisions VALUES (?1, ?1, ?2, ?3, ?4)";
 
 /// A final answer of the provider.
 #[derive(Clone, Copy, Debug)]
@@ -46,18 +53,19 @@ impl Provider {
     }
 
     /// Charges the card, unless `reference` is remembered as a key. The card of every fifth order
-    /// is declined.
+    /// is declined. Returns `None` if the provider has refused a late charge.
     pub(super) async fn charge(
         &self,
         reference: &str,
         order: Order,
         sent_at: i64,
-    ) -> sqlx::Result<Decision> {
+    ) -> sqlx::Result<Option<Decision>> {
         let is_paid = !order.is_multiple_of(5);
         let found_from = sent_at + LAG.as_millis() as i64;
-        let insert = query("INSERT OR IGNORE INTO decisions VALUES (?1, ?1, ?2, ?3, ?4)");
-        insert.bind(reference).bind(order).bind(is_paid).bind(found_from).execute(&self.0).await?;
-        Ok(Decision::of(is_paid))
+        let insert = query(if has_key(order) { CHARGE_WITH_KEY } else { CHARGE_WITHOUT_KEY });
+        let insert = insert.bind(reference).bind(order).bind(is_paid).bind(found_from);
+        let is_inserted = insert.execute(&self.0).await?.rows_affected() == 1;
+        Ok((is_inserted || has_key(order)).then_some(Decision::of(is_paid)))
     }
 
     pub(super) async fn find(&self, reference: &str) -> sqlx::Result<Option<Decision>> {

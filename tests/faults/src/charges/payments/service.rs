@@ -1,13 +1,13 @@
-//! The route for payments, with the handler and the recovery task that the manual recommends.
+//! The routes for payments, with the handler and the recovery task that the manual recommends.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::BoxError;
 use axum::extract::{FromRequestParts, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::routing::{MethodRouter, post};
+use axum::routing::post;
+use axum::{BoxError, Router};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
 use tokio::task::JoinSet;
@@ -17,7 +17,7 @@ use tower_redlock::layer::Detached;
 use tower_redlock::records::RecordId;
 
 use super::provider::{Decision, Provider};
-use super::{MIN_AGE, Mishap, Order, TRY, Try};
+use super::{LAG, MIN_AGE, Mishap, Order, TRY, Try, WITH_KEYS, WITHOUT_KEYS};
 use crate::processes::Job;
 use crate::report::Tally;
 
@@ -25,7 +25,7 @@ use crate::report::Tally;
 #[derive(Debug)]
 pub(in crate::charges) struct Shop {
     app: App,
-    detached: Detached,
+    detached: [Detached; 2],
     recovery: JoinSet<()>,
 }
 
@@ -36,30 +36,37 @@ struct App {
 }
 
 impl Shop {
-    /// Starts the recovery, and returns the route.
-    pub(in crate::charges) async fn open<S>(
-        redlock: &Redlock,
-        job: &Job,
-    ) -> (Self, MethodRouter<S>) {
+    /// Starts the recovery, and returns the routes.
+    pub(in crate::charges) async fn open(redlock: &Redlock, job: &Job) -> (Self, Router) {
         let provider = Provider::open(&job.folder).await.expect("the provider can be opened");
-        let once = IdempotencyLayer::new(redlock.clone(), provider.records())
-            .caller(|_: &Parts| "shop")
-            .rerun_after(Duration::ZERO)
-            .keep_for(Duration::MAX)
-            .lock(|lock| Ok(lock.log_keys(true)))
-            .expect("valid settings");
+        let [at_once, delayed] = [Duration::ZERO, LAG].map(|delay| {
+            IdempotencyLayer::new(redlock.clone(), provider.records())
+                .caller(|_: &Parts| "shop")
+                .rerun_after(delay)
+                .keep_for(Duration::MAX)
+                .lock(|lock| Ok(lock.log_keys(true)))
+                .expect("valid settings")
+        });
         let app = App { provider, recovered: Arc::default() };
         let mut recovery = JoinSet::new();
         let task = app.clone();
-        recovery.spawn(once.recovery().run(MIN_AGE, move |all, id| recover(task.clone(), all, id)));
-        let shop = Self { app: app.clone(), detached: once.detached(), recovery };
-        (shop, post(pay).route_layer(once).with_state(app))
+        // Both layers have one store, so this task recovers the requests of both.
+        let recover = move |all, id| recover(task.clone(), all, id);
+        recovery.spawn(at_once.recovery().run(MIN_AGE, recover));
+        let detached = [at_once.detached(), delayed.detached()];
+        let routes = Router::new()
+            .route(WITH_KEYS, post(pay).route_layer(at_once))
+            .route(WITHOUT_KEYS, post(pay).route_layer(delayed))
+            .with_state(app.clone());
+        (Self { app, detached, recovery }, routes)
     }
 
     /// Ends the running payments and the recovery. Returns what the recovery has done.
     pub(in crate::charges) async fn close(mut self) -> Tally {
         self.recovery.shutdown().await;
-        self.detached.finished().await;
+        for detached in &self.detached {
+            detached.finished().await;
+        }
         self.app.provider.close().await;
         self.app.recovered.lock().clone()
     }
@@ -70,7 +77,7 @@ impl App {
         if this.mishap == Some(Mishap::CallLost) {
             return None;
         }
-        let decision = self.provider.charge(reference, order, this.sent_at).await.ok();
+        let decision = self.provider.charge(reference, order, this.sent_at).await.ok().flatten();
         assert!(this.mishap != Some(Mishap::Panic), "a handler that panics after it charged");
         decision.filter(|_| this.mishap != Some(Mishap::AnswerLost))
     }
@@ -96,16 +103,15 @@ async fn pay(
 ) -> Result<StatusCode, StatusCode> {
     let order = order.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
     let reference = record.id().reference();
-    let work = record.begin_work();
-    let earlier = match record.unfinished_since() {
-        Some(_) => app.provider.find(&reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?,
-        None => None,
-    };
-    let decision = match earlier {
-        Some(decision) => decision,
-        None => app.charge(&reference, order, this).await.ok_or(StatusCode::BAD_GATEWAY)?,
-    };
-    Ok(work.finish(answer(decision)))
+    let decision = record.run(async {
+        if record.is_rerun()
+            && let Some(decision) = app.provider.find(&reference).await?
+        {
+            return Ok(decision);
+        }
+        app.charge(&reference, order, this).await.ok_or(BoxError::from("no answer"))
+    });
+    decision.await.map(answer).map_err(|_| StatusCode::BAD_GATEWAY)
 }
 
 async fn recover(app: App, recovery: Recovery, id: RecordId) -> Result<(), BoxError> {
