@@ -100,6 +100,23 @@ fn a_receiver_that_is_killed_before_or_during_its_commit_credits_once() {
     });
 }
 
+#[tokio::test]
+async fn an_event_whose_credit_has_failed_is_credited_by_the_next_delivery() {
+    let postgres = Postgres::start();
+    let connect = async || PgPool::connect(&postgres.url("postgres")).await;
+    let database = eventually(HANG, "PostgreSQL accepts connections", connect).await;
+    let app = stripe(Redlock::in_memory(), database).await.unwrap();
+    let deliver = async || crate::send(&app, signed(), EVENT).await.status();
+
+    assert_eq!(deliver().await, 503, "the table of credits is missing");
+    _ = postgres.run("CREATE TABLE credits (event TEXT)");
+    for _redelivery in 0..2 {
+        eventually(HANG, "a 200", async || deliver().await == 200).await;
+    }
+
+    assert_eq!(postgres.run("SELECT count(*) FROM credits"), "1");
+}
+
 /// The guide warns of this.
 #[test]
 fn a_receiver_without_save_in_that_is_killed_during_its_commit_credits_twice() {
