@@ -210,13 +210,15 @@ async fn an_interrupted_call_of_the_last_release_is_rerun() {
 async fn the_last_release_reads_a_value_of_settle() {
     let workers = Workers::start().await;
     workers.interrupt_current("1").await;
-    let settle = "records settle --done --once invoices 1 --value 7001 --fleet faults --max-ttl 4s";
+    let settle = "records settle --done --once invoices 1 --value 7001 \
+                  --fleet faults --max-ttl 4s --server-deadline 1s";
     let settle: Vec<_> = settle.split(' ').collect();
 
     eventually(HANG, "the lock", async || {
         let mut command = with_servers(&workers.locks, &settle);
-        command.env("IDEMPOTENCY_STORE", workers.backend.url());
+        command.env("IDEMPOTENCY_STORE", workers.backend.url()).env("REDLOCK_MAX_READERS", "2");
         let settled = ended(command).await;
+        assert_ne!(settled.code, Some(64), "{settled:?}");
         if settled.code == Some(0) { Ok(()) } else { Err(format!("{settled:?}")) }
     })
     .await;
