@@ -33,7 +33,7 @@ const HIDDEN: &str = "\n\nThe argument is shown as *** because it may be part of
                       Write --servers URL,URL,URL without spaces, and use %20 for a space in a password.";
 
 /// The reason why `redlock` did not do its work.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
     /// Printed on standard error, unless it is empty.

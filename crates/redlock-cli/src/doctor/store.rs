@@ -6,10 +6,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tower_redlock::__private::RedisRecordsExt;
+#[cfg(feature = "sql")]
+use tower_redlock::{__private::id_of_call, records::RecordStore};
 
 use super::records::{self, MAX_COUNTED, Unfinished};
 use crate::failure::Failure;
-use crate::records::{Backend, NO_FILE, StoreOptions, VARIABLE, lacks_table};
+use crate::records::{Backend, NO_FILE, StoreOptions, VARIABLE};
+#[cfg(feature = "sql")]
+use crate::records::{lacks_table, unreadable};
 use crate::servers::Servers;
 
 /// How long `doctor` waits in total to connect to the store, diagnose it and list its requests. That
@@ -18,6 +22,10 @@ use crate::servers::Servers;
 const TOTAL_WAIT: Duration = Duration::from_secs(9);
 
 const ACCEPTED: &str = "`redlock once` accepts this store";
+#[cfg(feature = "sql")]
+const NO_RECORDS_YET: &str = "the table idempotency_records does not exist. If a service or a job \
+                              has already stored records, this is the wrong database";
+#[cfg(feature = "sql")]
 const NO_TABLE: &str = "`redlock once` creates the missing table, if its user may create tables";
 
 /// The name of the finding of `diagnose` for a Redis that reports no append-only file.
@@ -42,10 +50,7 @@ pub(crate) async fn examine_store(servers: &Servers) -> Option<NamedStore> {
     }
     let cause = match timeout(TOTAL_WAIT, Box::pin(found.read(&options, servers))).await {
         Ok(Ok(())) => None,
-        Ok(Err(failure)) => {
-            found.verdict_of_once = lacks_table(&failure).then_some(NO_TABLE);
-            Some(failure.message.replace('\n', ". "))
-        }
+        Ok(Err(failure)) => Some(failure.message.replace('\n', ". ")),
         Err(_) => Some(format!(
             "no answer within {TOTAL_WAIT:?}. Check that the store runs, and that {VARIABLE} has \
              the URL that your service uses"
@@ -72,9 +77,17 @@ impl NamedStore {
                 self.warnings.extend(findings.into_iter().map(|(_, warning)| warning));
             }
             #[cfg(feature = "sql")]
-            Backend::Sql(_) => {
+            Backend::Sql(records) => {
                 // Unlike the listing, a lookup says so if the table is missing.
-                store.find(&tower_redlock::__private::id_of_call("doctor", "any key")).await?;
+                let id = id_of_call("doctor", "any key");
+                if let Err(error) = Box::pin(records.find(&id)).await {
+                    if !lacks_table(&*error) {
+                        return Err(unreadable(&store.to_string(), error));
+                    }
+                    self.verdict_of_once = Some(NO_TABLE);
+                    self.warnings.push(NO_RECORDS_YET.into());
+                    return Ok(());
+                }
                 self.verdict_of_once = Some(ACCEPTED);
             }
         }
@@ -88,7 +101,7 @@ impl NamedStore {
     pub(super) fn text(&self) -> String {
         let mut text = format!("{VARIABLE}: {}\n", self.name.as_deref().unwrap_or("not connected"));
         text.extend(
-            self.unfinished.map(|found| format!("  Unfinished requests: {}.\n", found.count())),
+            self.unfinished.map(|found| format!("  Unfinished records: {}.\n", found.count())),
         );
         text.extend(self.warnings.iter().map(|warning| format!("  Warning: {warning}\n")));
         text.extend(self.verdict_of_once.map(|verdict| format!("  {verdict}.\n")));
@@ -106,13 +119,13 @@ impl NamedStore {
 }
 
 fn warning_of_overdue(count: usize) -> Option<String> {
-    let (requests, them) = match count {
+    let (records, them) = match count {
         0 => return None,
-        1 => ("1 request".into(), "it"),
-        _ => (format!("{count} requests"), "them"),
+        1 => ("1 record".into(), "it"),
+        _ => (format!("{count} records"), "them"),
     };
     Some(format!(
-        "{requests} began more than 15 minutes ago, and nobody has finished {them}. `redlock \
+        "{records} began more than 15 minutes ago, and nobody has finished {them}. `redlock \
          records list` shows {them}."
     ))
 }

@@ -5,6 +5,7 @@
 
 use std::env;
 
+use jiff::Timestamp;
 use redlock_core::Config;
 use tower_redlock::__private::id_of_call;
 
@@ -54,15 +55,16 @@ impl SettleCommands {
         Self { settle: words.join(" "), record: record_arguments(name, key), hidden }
     }
 
-    /// The advice for a job whose outcome is unknown.
-    pub(super) fn either(&self) -> String {
+    /// The advice for a job whose outcome is unknown, and whose run has ended at `end`. With that
+    /// time, `--not-done` refuses a later run, of which the reader of this message knows nothing.
+    pub(super) fn either(&self, end: Timestamp) -> String {
         let Self { settle, record, .. } = self;
         format!(
             "Find out what the job has done. If its work is complete, or you have completed it:\n  \
              {settle} --done {record}\n\
              If it may run again from its beginning, and nothing that it has sent to a server is \
              still under way:\n  \
-             {settle} --not-done --older-than 1s {record}{}",
+             {settle} --not-done --older-than {end:.0} {record}{}",
             self.note_on_passwords()
         )
     }

@@ -6,25 +6,29 @@ use std::io::{IsTerminal, stderr};
 use std::pin::pin;
 use std::time::Duration;
 
+use humantime::format_duration;
+use jiff::Timestamp;
 use redlock_core::{LockError, Redlock};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tower_redlock::once::{self, Context, Error, ErrorKind, Once, Settled, not_done};
+use tower_redlock::__private::{AttemptExt, id_of_call};
+use tower_redlock::once::{self, Context, Error, ErrorKind, Once, Settled, Status, not_done};
+use tower_redlock::records::Entry;
 
 use super::OnceJob;
 use super::advice::SettleCommands;
 use super::outage::Outage;
 use crate::failure::{Failure, INTERRUPTED, LOCKED, UNAVAILABLE};
 use crate::records::{Store, failure_of_job, lacks_table};
-use crate::report::{print_message, printable, readable};
+use crate::report::{print_message, printable};
 use crate::retry::random_pause;
 use crate::run::{Ending, Listeners, Supervised};
 
 /// How long a start that has run no job waits for the removal of a record that it has begun to write.
 const REMOVAL_WAIT: Duration = Duration::from_secs(5);
 
-/// How long a start deletes expired records. The next run deletes those that are left.
-const CLEANUP_WAIT: Duration = Duration::from_secs(2);
+/// How long the advice for an interrupted key waits for its record.
+const ADVICE_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct Call<'c> {
     pub(super) job: &'c OnceJob,
@@ -51,9 +55,8 @@ impl Call<'_> {
     ) -> Result<(), Failure> {
         let (called, work) = match self.until_decided(outage, listeners).await {
             Ok(Attempt { called, work: Some(work) }) => (called, work),
-            Ok(Attempt { called, work: None }) => {
-                return called.or_else(|error| self.refused(&error));
-            }
+            Ok(Attempt { called: Ok(()), work: None }) => return Ok(()),
+            Ok(Attempt { called: Err(error), work: None }) => return self.refused(&error).await,
             Err(failure) => {
                 let _removed_or_not = timeout(REMOVAL_WAIT, self.redlock.finish_jobs()).await;
                 return Err(failure);
@@ -63,11 +66,13 @@ impl Call<'_> {
             Ending::Succeeded => self.succeeded(listeners).await,
             Ending::NotStarted(failure) => Err(self.not_started(failure, called, listeners).await),
             Ending::Failed(failure) => {
-                Err(self.with_advice(failure, "has failed", called.err().as_ref()))
+                Err(self.with_advice(failure, "has failed", called.err().as_ref()).await)
             }
             Ending::AskedToEnd => {
                 let what = "got a signal, and may have stopped early although it has exited with 0";
-                Err(self.with_advice(Failure::new(INTERRUPTED, ""), what, called.err().as_ref()))
+                Err(self
+                    .with_advice(Failure::new(INTERRUPTED, ""), what, called.err().as_ref())
+                    .await)
             }
         };
         // These messages come last, because they may suspend `redlock` until `fg`.
@@ -86,11 +91,21 @@ impl Call<'_> {
         // Only a person is told of the wait, because cron would mail the message every night.
         let mut tells_of_wait = stderr().is_terminal();
         let mut has_created_table = false;
+        let mut last_failure: Option<Failure> = None;
         loop {
             let attempt = self.attempt(listeners).await?;
             let Attempt { called: Err(error), work: None } = &attempt else { return Ok(attempt) };
             match error.kind() {
                 ErrorKind::InProgress => {
+                    // After a write has stalled, this process holds the key itself until the store
+                    // answers. That is still the same outage, unless the store has a run.
+                    if let Some(failure) = last_failure.take()
+                        && !matches!(self.once.status(self.key).await, Ok(Status::MayBeRunning))
+                    {
+                        last_failure = Some(failure.clone());
+                        listeners.or_signal(outage.wait_after(failure)).await?;
+                        continue;
+                    }
                     if tells_of_wait {
                         tells_of_wait = false;
                         print_message(&format!("waiting for another start of {}", self.title()));
@@ -100,7 +115,7 @@ impl Call<'_> {
                 }
                 ErrorKind::Unavailable => {
                     let mut failure = self.unavailable(error);
-                    if !has_created_table && lacks_table(&failure) {
+                    if !has_created_table && error.source().is_some_and(lacks_table) {
                         let Err(refusal) = listeners.or_signal(self.store.create_table()).await
                         else {
                             has_created_table = true;
@@ -108,6 +123,7 @@ impl Call<'_> {
                         };
                         failure = refusal;
                     }
+                    last_failure = Some(failure.clone());
                     listeners.or_signal(outage.wait_after(failure)).await?;
                 }
                 _ => return Ok(attempt),
@@ -157,14 +173,14 @@ impl Call<'_> {
     }
 
     /// The result of a call that has not run its work.
-    fn refused(&self, error: &Error) -> Result<(), Failure> {
+    async fn refused(&self, error: &Error) -> Result<(), Failure> {
         match error.kind() {
             // An operator has settled the key as done, with a status that `Once` does not replay.
             ErrorKind::AlreadyDone => Ok(()),
             ErrorKind::OutcomeUnknown => {
                 let cause = error.source().map(ToString::to_string).unwrap_or_default();
                 let what = "was interrupted or has failed in an earlier start";
-                Err(self.with_advice(Failure::new(INTERRUPTED, cause), what, Some(error)))
+                Err(self.with_advice(Failure::new(INTERRUPTED, cause), what, Some(error)).await)
             }
             _ => Err(Failure::new(UNAVAILABLE, error.to_string())),
         }
@@ -175,10 +191,6 @@ impl Call<'_> {
             let fact = format!("{} has succeeded, but that may not be recorded", self.title());
             append(&mut failure, &format!("{fact}. {}", self.commands.done()));
             return Err(failure);
-        }
-        // A store deletes expired records only in a process that runs for longer than a minute.
-        if self.job.per.is_some() {
-            let _deleted_or_not = timeout(CLEANUP_WAIT, self.store.delete_expired()).await;
         }
         Ok(())
     }
@@ -211,7 +223,7 @@ impl Call<'_> {
         let error = called.err();
         if error.as_ref().map(Error::kind) != Some(ErrorKind::NotDone) {
             let what = "has not started now, but its record says that it was interrupted";
-            return self.with_advice(failure, what, error.as_ref());
+            return self.with_advice(failure, what, error.as_ref()).await;
         }
         let limit = self.job.server_wait(self.redlock.config()).max(REMOVAL_WAIT);
         let removal = async { Ok(timeout(limit, self.redlock.finish_jobs()).await.is_ok()) };
@@ -219,25 +231,59 @@ impl Call<'_> {
             failure.code = UNAVAILABLE;
             let what =
                 format!("has not started, but {} may say that it was interrupted", self.store);
-            return self.with_advice(failure, &what, None);
+            return self.with_advice(failure, &what, None).await;
         }
         if failure.code == LOCKED {
             append(&mut failure, &format!("{} has not run: start it again later", self.title()));
+            self.add_note_on_period(&mut failure);
         }
         failure
     }
 
     /// Adds to a failure `what` has happened to the job, and how the job can run again.
-    fn with_advice(&self, mut failure: Failure, what: &str, error: Option<&Error>) -> Failure {
+    async fn with_advice(
+        &self,
+        mut failure: Failure,
+        what: &str,
+        error: Option<&Error>,
+    ) -> Failure {
+        let end = self.stored_end().await.unwrap_or_else(Timestamp::now);
         let next = match error.and_then(Error::retry_after) {
-            Some(delay) => format!("A start in {} or later runs it again", readable(delay)),
+            Some(delay) => format!(
+                "A start in {} or later runs it again",
+                format_duration(Duration::from_secs(delay.as_secs()))
+            ),
             None => "No start runs it again until you settle it".into(),
         };
         append(
             &mut failure,
-            &format!("{} {what}. {next}.\n{}", self.title(), self.commands.either()),
+            &format!("{} {what}. {next}.\n{}", self.title(), self.commands.either(end)),
         );
+        self.add_note_on_period(&mut failure);
         failure
+    }
+
+    /// Returns the end of the interrupted run, unless the store lacks it or is slow.
+    async fn stored_end(&self) -> Option<Timestamp> {
+        let id = id_of_call(&self.job.name, self.key);
+        let found = timeout(ADVICE_WAIT, self.store.find(&id)).await.ok()?.ok()?;
+        let Some(Entry::Unfinished(attempt)) = found else { return None };
+        if !attempt.has_end() {
+            return None;
+        }
+        Timestamp::from_second(attempt.latest_at?.try_into().ok()?).ok()
+    }
+
+    /// Without this note, an operator would wait for the next scheduled start, which has another key.
+    fn add_note_on_period(&self, failure: &mut Failure) {
+        if self.job.per.is_some() {
+            let key = self.key;
+            let note = format!(
+                "A start in a later period has another key. To run this period then, start the job \
+                 with the same store, and with the KEY {key} in place of --per and --zone."
+            );
+            append(failure, &note);
+        }
     }
 
     fn unavailable(&self, error: &Error) -> Failure {

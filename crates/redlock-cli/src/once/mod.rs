@@ -67,7 +67,8 @@ pub(crate) struct OnceJob {
     zone: Option<String>,
     /// Run an interrupted key again, if its run ended at least this long ago [default: never]
     ///
-    /// The command then gets ONCE_RERUN=1, and has to find out what the earlier run has done.
+    /// The command then gets ONCE_RERUN=1, and has to find out what the earlier run has done. If
+    /// `redlock` was killed, the time counts from the first start that notices that.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     rerun_after: Option<Duration>,
     /// Stop the command before it has held the lock this long [default: unlimited]
@@ -78,6 +79,8 @@ pub(crate) struct OnceJob {
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     server_wait: Option<Duration>,
     /// How long NAME stays locked if this machine fails [default: --max-ttl, but at most 1m]
+    ///
+    /// The lock of the key always has that default, so a longer time survives no longer outage.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// After a signal has ended the command, how long its remaining processes get before SIGKILL
@@ -174,6 +177,9 @@ impl OnceJob {
             conflict_exit_code: LOCKED,
             quiet: false,
             command: self.command.clone(),
+            // The job gets the same time between TERM and KILL as under `run`. With a third of the
+            // longer TTL, an outage of 10 seconds just before a renewal would stop the job.
+            ttl_of_grace: Some(config.ttl()),
         }
     }
 }

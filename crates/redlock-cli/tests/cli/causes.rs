@@ -270,11 +270,11 @@ async fn doctor_has_a_line_for_unfinished_requests_and_counts_no_alias() {
 
     store_attempt(&server, 2, 1).await;
     store_attempt(&server, 3, UNIX_EPOCH.elapsed().unwrap().as_secs()).await;
-    let line = "\n  Unfinished requests: 2, of which 1 began more than 15 minutes ago. `redlock records list`";
+    let line = "\n  Unfinished records: 2, of which 1 began more than 15 minutes ago. `redlock records list`";
     says(&server.url(), &["doctor"], 0, line).await;
 
     let restricted = server.url().replace("://", "://locks:word@");
-    says(&restricted, &["doctor"], 0, "\n  Unfinished requests: at most 3.").await;
+    says(&restricted, &["doctor"], 0, "\n  Unfinished records: at most 3.").await;
 }
 
 #[tokio::test]
@@ -291,7 +291,7 @@ async fn doctor_warns_of_a_missing_append_only_file_only_if_the_server_has_recor
     says(&server.url(), &["doctor"], 0, "reports no append-only file").await;
 
     server.config_set("appendonly", "yes").await;
-    let text = says(&server.url(), &["doctor"], 0, "Unfinished requests: 1").await;
+    let text = says(&server.url(), &["doctor"], 0, "Unfinished records: 1").await;
     assert!(!text.contains("Warning"), "{text}");
 }
 

@@ -268,7 +268,13 @@ impl<'b> Header<'b> {
 }
 
 fn number(text: &[u8]) -> Option<i64> {
-    str::from_utf8(text).ok()?.parse().ok()
+    let digit = |byte: u8| i64::from(byte - b'0');
+    match *text {
+        // Most lengths have one or two digits, and a stored record has twenty lengths.
+        [ones @ b'0'..=b'9'] => Some(digit(ones)),
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => Some(10 * digit(tens) + digit(ones)),
+        _ => str::from_utf8(text).ok()?.parse().ok(),
+    }
 }
 
 /// A whole reply, or one element of a reply.

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use crate::records::RecordId;
 
-const MIN_DELAY: Duration = Duration::from_secs(1);
+/// The shortest `retry_after`, so that a consumer which follows it does not retry in a busy loop.
+pub(super) const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_mins(5);
 
 /// A failure that comes this long after the previous one begins a new [`Streak`].

@@ -10,7 +10,7 @@ use super::backoff::delay_after;
 use super::error::{Error, ErrorKind};
 use super::settings::{LOCK_NAME, Settings};
 use crate::records::clock::{unix_now, unix_seconds};
-use crate::records::locked::LockedRecord;
+use crate::records::locked::{LockedRecord, NeedsToken};
 use crate::records::{Entry, Record, RecordId, WriteResult};
 use crate::store_call::in_time;
 use crate::{Boundary, BoxError};
@@ -48,7 +48,9 @@ pub enum Settled {
 
 pub(super) fn status(settings: &Settings, id: RecordId) -> Boundary<'_, Result<Status, Error>> {
     Box::pin(async move {
-        Ok(match find(settings, id).await? {
+        let found = find(settings, id).await?;
+        settings.backoff_by_key.succeeded(&id);
+        Ok(match found {
             None => Status::Missing,
             Some(Entry::Finished(_)) => Status::Done,
             Some(Entry::Unfinished(attempt)) => {
@@ -75,10 +77,12 @@ pub(super) fn settle(
         if let Some(Entry::Unfinished(_)) = found {
             let written = complete(settings, id, json).await;
             if written.map_err(|error| failure(settings, id, error))? == WriteResult::Stored {
+                settings.backoff_by_key.succeeded(&id);
                 return Ok(Settled::Stored);
             }
             found = find(settings, id).await?;
         }
+        settings.backoff_by_key.succeeded(&id);
         match found {
             None => Ok(Settled::Missing),
             Some(Entry::Finished(_)) => Ok(Settled::AlreadyDone),
@@ -107,14 +111,19 @@ async fn complete(settings: &Settings, id: RecordId, json: Bytes) -> Result<Writ
 }
 
 fn failure(settings: &Settings, id: RecordId, error: BoxError) -> Error {
+    if error.is::<NeedsToken>() {
+        return settings.telemetry.error(id, ErrorKind::OutcomeUnknown, None, Some(error));
+    }
     let of_lock = error.downcast_ref::<LockError>();
     if of_lock.is_some_and(LockError::is_closed) {
         return settings.telemetry.error(id, ErrorKind::Stopping, None, None);
     }
-    settings.unavailable(id, of_lock.and_then(LockError::retry_after), error)
+    let of_outage = of_lock.and_then(LockError::retry_after).unwrap_or_default();
+    let retry_after = settings.backoff_by_key.failed(id).max(of_outage);
+    settings.telemetry.unavailable(id, retry_after, error)
 }
 
 async fn find(settings: &Settings, id: RecordId) -> Result<Option<Entry>, Error> {
     let found = in_time(settings.store.find(&id)).await;
-    found.map_err(|error| settings.unavailable(id, None, error))
+    found.map_err(|error| failure(settings, id, error))
 }

@@ -133,7 +133,7 @@ impl<'s> Run<'s> {
 
     /// Stores the completed record, with the value of the work in `json`. If `json` is an `Err`,
     /// the record only says that the work was done, and the error is logged as the reason.
-    pub(super) fn save(mut self, json: Result<Bytes, String>) -> Boundary<'s, ()> {
+    pub(super) fn save(mut self: Box<Self>, json: Result<Bytes, String>) -> Boundary<'s, ()> {
         Box::pin(async move {
             let Some(record) = self.record.take() else { return };
             let Settings { telemetry, keep_for, backoff, .. } = self.settings;
@@ -157,10 +157,11 @@ impl<'s> Run<'s> {
     /// Stores the outcome of a run that has no value, and returns the error for the caller. After
     /// `not_done`, the in-progress record is undone. In all other cases, the record gets the time
     /// at which the run was interrupted.
-    pub(super) fn fail(mut self, interruption: Interruption) -> Boundary<'s, Error> {
+    pub(super) fn fail(mut self: Box<Self>, interruption: Interruption) -> Boundary<'s, Error> {
         Box::pin(async move {
-            let Self { settings, id, .. } = self;
+            let Self { settings, id, .. } = *self;
             let mut caller_delay = Duration::ZERO;
+            let mut locked_for = Duration::ZERO;
             let (reason, source) = match interruption {
                 Interruption::Failed(Failure { cause, is_not_done: true }) => {
                     return self.not_done(cause).await;
@@ -171,11 +172,13 @@ impl<'s> Run<'s> {
                     // after every error would keep an operator from settling the call.
                     if settings.rerun_after.is_some_and(|delay| delay < settings.lock_ttl()) {
                         self.keep_key();
+                        locked_for = settings.lock_ttl();
                     }
                     (EndReason::Error, cause)
                 }
                 Interruption::Cancelled(cancellation) => {
                     self.keep_key();
+                    locked_for = settings.lock_ttl();
                     // The caller may hold a lock on a resource, which the last statement of the
                     // work still needs. A closed `Redlock` keeps such keys by itself.
                     if !matches!(cancellation, Cancellation::Lost(LostReason::Closed)) {
@@ -190,7 +193,9 @@ impl<'s> Run<'s> {
             }
             settings.telemetry.interrupted(id, reason.as_str());
             let until_rerun = settings.until_rerun(&ended);
-            let retry_after = until_rerun.map(|wait| wait.max(self.backoff_of_rerun()));
+            // An earlier call would only wait for the key.
+            let min_wait = locked_for.saturating_sub(caller_delay).max(self.backoff_of_rerun());
+            let retry_after = until_rerun.map(|wait| wait.max(min_wait));
             if !caller_delay.is_zero() {
                 sleep(caller_delay).await;
             }

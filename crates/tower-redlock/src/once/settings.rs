@@ -38,6 +38,9 @@ pub(super) struct Settings {
     pub(super) wait: Option<Duration>,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) backoff: Arc<Backoff>,
+    /// The backoff of `status` and `settle`. Their successes say nothing about the work, so they must
+    /// not reset the backoff of the calls.
+    pub(super) backoff_by_key: Arc<Backoff>,
 }
 
 impl Settings {

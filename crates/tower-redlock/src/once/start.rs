@@ -19,6 +19,7 @@ use super::settings::{LOCK_NAME, Settings};
 use crate::Boundary;
 use crate::records::begin::{Known, Start, begin, peek};
 use crate::records::call::RUNNING;
+use crate::records::locked::NeedsToken;
 use crate::records::run_info::{InputHash, whole_seconds};
 use crate::records::running::{Reruns, RunningRecord};
 use crate::records::{Attempt, Entry, Label, Record, RecordId};
@@ -29,12 +30,9 @@ use crate::records::{Attempt, Entry, Label, Record, RecordId};
 const NEVER: u64 = 253_402_300_799;
 
 /// The result of [`start`]: the call either runs the work, or returns the value of a stored record.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the large variant is the usual one, and is unpacked at once"
-)]
 pub(super) enum Started<'s> {
-    Run(Run<'s>),
+    /// The run is boxed, because it is large, and is moved from step to step.
+    Run(Box<Run<'s>>),
     Replay(Record),
 }
 
@@ -178,25 +176,28 @@ impl<'s> Call<'s> {
         // record.
         let mut record = RunningRecord::new(lock, store, id, Some(lease.clone()), Reruns::Allowed);
 
-        let mut plan = None;
+        let mut plan = Plan::new(settings, None, input, label);
         let decide = |interrupted: Option<Attempt>| {
-            let earlier =
-                interrupted.map(|found| check_rerun(settings, input, found)).transpose()?;
-            Ok::<_, Box<Refusal>>(plan.insert(Plan::new(settings, earlier, input, label)).attempt)
+            if let Some(interrupted) = interrupted {
+                let earlier = check_rerun(settings, input, interrupted)?;
+                plan = Plan::new(settings, Some(earlier), input, label);
+            }
+            Ok::<_, Box<Refusal>>(plan.attempt)
         };
         let start = begin(&mut record, known, decide).await;
-        match (start.map_err(|error| settings.unavailable(id, None, error))?, plan) {
-            (Start::Run, Some(Plan { attempt, earlier, started })) => {
+        match start.map_err(|error| settings.unavailable(id, None, error))? {
+            Start::Run => {
+                let Plan { attempt, earlier, started } = plan;
                 record.writer().guard.keep_on_close();
                 let run =
                     Run { settings, id, record: Some(record), lease, attempt, earlier, started };
                 match run.cancellation() {
-                    None => Ok(Started::Run(run)),
+                    None => Ok(Started::Run(Box::new(run))),
                     Some(cancellation) => Err(run.give_up(cancellation).await),
                 }
             }
-            (Start::Replay(finished), _) => replay(settings, id, input, finished),
-            (Start::Interrupted(refusal), _) => {
+            Start::Replay(finished) => replay(settings, id, input, finished),
+            Start::Interrupted(refusal) => {
                 // Store the end of a crashed run, so that `rerun_after` and `--older-than` count
                 // from a fixed time. Otherwise each call would take its own current time as the
                 // end, until the run's timeout had expired.
@@ -205,12 +206,10 @@ impl<'s> Call<'s> {
                 }
                 Err(refusal.error(settings, id))
             }
-            (Start::NeedsToken, _) => {
-                let cause = "the interrupted run had a lock with a fencing token, and this lock has \
-                             none: rerun the work with a `Redlock` that has `Safety::Guarded`";
-                Err(telemetry.error(id, ErrorKind::OutcomeUnknown, None, Some(cause.into())))
+            Start::NeedsToken => {
+                Err(telemetry.error(id, ErrorKind::OutcomeUnknown, None, Some(NeedsToken.into())))
             }
-            (Start::Superseded | Start::Run, _) => {
+            Start::Superseded => {
                 let cause = "the lock was lost, so another call may have written the record";
                 Err(telemetry.in_progress(id, Duration::ZERO, cause.into()))
             }

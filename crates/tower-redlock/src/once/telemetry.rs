@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use redlock_core::__private::OncePerRecorder;
 
+use super::backoff::MIN_DELAY;
 use super::error::{Details, Error, ErrorKind};
 use crate::BoxError;
 use crate::cause::{Escaped, root_cause};
 use crate::last_warning::{LastWarning, warn_if_due};
 use crate::metric::emit;
 use crate::records::RecordId;
-
-/// The shortest `retry_after`, so that a consumer which follows it does not retry in a busy loop.
-const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// How a call has ended.
 #[derive(Clone, Copy)]
@@ -87,7 +85,7 @@ impl Telemetry {
         retry_after: Option<Duration>,
         source: Option<BoxError>,
     ) -> Error {
-        let retry_after = retry_after.map(|wait| wait.max(MIN_RETRY_AFTER));
+        let retry_after = retry_after.map(|wait| wait.max(MIN_DELAY));
         Error(Box::new(Details { kind, name: Arc::clone(&self.name), id, retry_after, source }))
     }
 

@@ -37,6 +37,7 @@ pub(crate) async fn peek(
 }
 
 /// What the caller of [`begin`] knows about the entry.
+#[expect(clippy::large_enum_variant, reason = "the value is passed on once, and is never stored")]
 pub(crate) enum Known {
     /// [`peek`] found no entry. A duplicate request may have written one since then, but that is
     /// rare, so `begin` tries to read the entry and to store the [`Attempt`] in one round trip.
@@ -120,7 +121,7 @@ pub(crate) async fn begin<W: Writer, R>(
 
 /// Reads the entry again after the store has rejected the [`Attempt`], to find out why it was
 /// rejected.
-async fn superseded<W, R>(record: &RunningRecord<W>) -> Result<Start<R>, BoxError> {
+pub(crate) async fn superseded<W, R>(record: &RunningRecord<W>) -> Result<Start<R>, BoxError> {
     let is_rerun_without_token = record.target.is_rerun && record.target.token.is_none();
     Ok(match find(record).await? {
         Some(Entry::Finished(finished)) => Start::Replay(finished),

@@ -1,6 +1,7 @@
 //! Locks the record of interrupted work, so that a recovery task or an operator can reconcile it:
 //! mark the work as done, or remove the record so that a retry runs.
 
+use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +23,20 @@ use super::writer::{WriteProblem, Writer};
 use crate::store_call::in_time;
 use crate::{Boundary, BoxError, BoxFuture};
 
-pub(crate) const NEEDS_TOKEN: &str = "the request began under a lock with a fencing token, but \
-                                      the locks of this layer have no tokens: recover the request \
-                                      with a layer whose `Redlock` has `Safety::Guarded`";
+/// The error for a record that was written with a fencing token, if the current lock has none.
+#[derive(Debug)]
+pub(crate) struct NeedsToken;
+
+impl fmt::Display for NeedsToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "the interrupted run had a lock with a fencing token, and this lock has none: use a \
+             `Redlock` that has `Safety::Guarded`",
+        )
+    }
+}
+
+impl Error for NeedsToken {}
 
 /// The shortest time for which [`LockedRecord::complete_with_status`] keeps a record.
 const KEEP_STATUS: Duration = Duration::from_hours(24);
@@ -116,7 +128,7 @@ impl LockedRecord {
                 return Ok(Some(Self { id, attempt, guard, store }));
             }
             guard.release().await;
-            if let Start::NeedsToken = start { Err(NEEDS_TOKEN.into()) } else { Ok(None) }
+            if let Start::NeedsToken = start { Err(NeedsToken.into()) } else { Ok(None) }
         })
     }
 
@@ -196,6 +208,13 @@ impl LockedRecord {
         status: Option<u16>,
     ) -> Result<WriteResult, BoxError> {
         let id = self.id;
+        if is_call(self.attempt.fingerprint) {
+            if let Ok(WriteResult::Stored) = written {
+                tracing::info!(%id, "an interrupted call was {action}");
+            }
+            self.guard.release().await;
+            return written;
+        }
         let written = written.inspect_err(|_| {
             tracing::info!(
                 %id,

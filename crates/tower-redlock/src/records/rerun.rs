@@ -89,7 +89,7 @@ impl Attempt {
         if self.deadline(None).is_some_and(|deadline| now < deadline) {
             return false;
         }
-        let delay = self.run_info.delay_seconds.unwrap_or(0);
+        let delay = self.run_info.delay().as_secs();
         let awaits_first_rerun = delay > 0 && self.run_info.number == Some(1);
         let since = if awaits_first_rerun { self.idle_since() } else { self.started_at };
         since.saturating_add(delay).saturating_add(patience.as_secs()) < now

@@ -91,6 +91,11 @@ impl RunInfo {
         info
     }
 
+    /// Returns the stored delay of `rerun_after`, or zero.
+    pub(crate) fn delay(&self) -> Duration {
+        Duration::from_secs(self.delay_seconds.unwrap_or(0))
+    }
+
     /// Returns the number of the run that follows this one.
     pub(crate) fn next_number(&self) -> u32 {
         self.number.unwrap_or(1).saturating_add(1)

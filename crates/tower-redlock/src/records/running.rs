@@ -224,31 +224,31 @@ impl<W: Writer> RunningRecord<W> {
     /// lock. Call this only with a result that stays true whatever a later run does.
     pub(crate) async fn save_over_any_attempt(mut self, record: Record) {
         self.target.token = Some(ABOVE_ALL_TOKENS);
-        self.save(record, true).await;
+        self.write_last(LastWrite::Save(record), true).await;
     }
 
-    /// Replaces the stored [`Attempt`] with `attempt`. Returns true if the store has confirmed
-    /// that.
-    pub(crate) async fn replace(&self, attempt: Attempt) -> bool {
+    /// Replaces the stored [`Attempt`] with `attempt`. Returns `None` if the write is not sent,
+    /// fails, or takes longer than [`STORE_WAIT`].
+    pub(crate) async fn replace(&self, attempt: Attempt) -> Option<WriteResult> {
         let Target { store, id, token, .. } = &self.target;
-        let written = if token.is_some() {
+        if token.is_some() {
             self.write_last(LastWrite::Replace(attempt), true).await
         } else if self.target.has_lost_lock() {
             None
         } else {
             let written = in_time(store.begin(id, attempt, Existing::Replace, None)).await;
             written.inspect_err(|error| W::warn(id, WriteProblem::Failed(error))).ok()
-        };
-        written == Some(WriteResult::Stored)
+        }
     }
 
     /// Replaces the stored [`Attempt`] with `ended`, which has the end of an interrupted run. Then
     /// reads the record back, to warn of a custom store that drops its `run_info`. A run that
     /// succeeds never pays for that read.
-    pub(crate) async fn store_end(&self, ended: Attempt) {
+    pub(crate) async fn store_end(&self, ended: Attempt) -> Option<WriteResult> {
         static DROPPED_FIELD: LazyLock<LastWarning> = LazyLock::new(LastWarning::default);
         let Target { store, id, .. } = &self.target;
-        if self.replace(ended).await
+        let written = self.replace(ended).await;
+        if written == Some(WriteResult::Stored)
             && let Ok(Some(Entry::Unfinished(stored))) = in_time(store.find(id)).await
             && stored.run_info == RunInfo::default()
             && !self.target.has_lost_lock()
@@ -261,6 +261,7 @@ impl<W: Writer> RunningRecord<W> {
                  bytes of `RunInfo::encode`"
             );
         }
+        written
     }
 
     /// Removes the [`Attempt`], unless this run is a rerun. `may_be_late` is true if the removal

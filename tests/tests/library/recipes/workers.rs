@@ -113,6 +113,7 @@ async fn pay_now(once: Once, invoice: Invoice, record: PendingRecord) -> Respons
 async fn pay_out_locked(redlock: &Redlock, steps: &Steps, payout: &Payout) -> Result<(), BoxError> {
     // The recipe begins.
     let account = redlock.lock(format!("account:{}", payout.account));
+    let account = account.ttl(Duration::from_secs(30));
     let paid_out = account.run(|_lease| pay_out(steps, payout)).await?;
     // The recipe ends.
     paid_out.map_err(Into::into)

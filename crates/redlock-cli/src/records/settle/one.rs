@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use humantime::format_duration;
 use redlock_core::{LockError, Redlock};
@@ -10,6 +10,7 @@ use tower_redlock::__private::{AttemptExt, LockedRecord, is_call};
 use tower_redlock::records::{Attempt, Entry, RecordId, RecordStore, WriteResult};
 
 use super::Settle;
+use super::options::OlderThan;
 use crate::failure::{Failure, LOCKED, NO_REQUEST, UNAVAILABLE};
 use crate::records::reference::Name;
 use crate::records::store::Store;
@@ -71,7 +72,7 @@ impl Settle {
         id: &RecordId,
         store: &Store,
     ) -> Result<Option<Outcome>, Failure> {
-        if self.min_age().is_none() && self.value.is_none() {
+        if self.min_age(Duration::ZERO).is_none() && self.value.is_none() {
             return Ok(None);
         }
         let Some(Entry::Unfinished(attempt)) = store.find(id).await? else { return Ok(None) };
@@ -115,7 +116,10 @@ impl Settle {
             (true, false) if self.value.is_some() => {
                 "done: later calls with this key get the value"
             }
-            (true, false) => "done: no call with this key runs the work again",
+            (true, false) => {
+                "done: no call with this key runs the work again, and a call that needs a value \
+                 gets `AlreadyDone`"
+            }
             (true, true) => "not done: the next call with this key runs the work",
         }
     }
@@ -136,21 +140,27 @@ impl Settle {
     }
 
     fn if_recent(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
-        let min_age = self.min_age()?;
+        let min_age = self.min_age(attempt.rerun_delay())?;
         let idle = attempt.idle_for();
         // Subtract a margin from the age. One second is needed because times are stored in whole
         // seconds. The running time of this command is subtracted too, because `--older-than`
         // counts from its start.
         let margin = Duration::from_secs(1) + self.started.elapsed();
         let age = idle.saturating_sub(margin);
-        if age >= min_age {
+        let is_old_enough = match min_age {
+            OlderThan::Age(min_age) => age >= min_age,
+            OlderThan::Time(limit) => {
+                let limit = limit.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                attempt.latest_at.is_some_and(|latest_at| latest_at <= limit.as_secs())
+            }
+        };
+        if is_old_enough {
             return None;
         }
         let event = if attempt.has_end() { "ended" } else { "begun" };
         let text = format!(
-            "{id} is recent: its latest attempt may have {event} only {} ago, and --older-than is {}",
+            "{id} is recent: its latest attempt may have {event} only {} ago, and --older-than is {min_age}",
             format_duration(Duration::from_secs(age.as_secs())),
-            format_duration(min_age)
         );
         Some(Outcome::unchanged(LOCKED, ("recent", text)))
     }

@@ -1,9 +1,11 @@
 //! The options of `redlock records settle`, and its help.
 
-use std::time::{Duration, Instant};
+use std::fmt;
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::{ArgGroup, Args};
 use http::StatusCode;
+use humantime::{format_duration, format_rfc3339_seconds, parse_rfc3339};
 use redlock_core::__private::parse_duration;
 use serde_json::Value;
 use tower_redlock::__private::MAX_VALUE_BYTES;
@@ -35,6 +37,9 @@ Exit codes, and the `result` of an id with --json:
   After a result of 65 or 75, the command continues with the other ids. If both
   occur, it exits with 65. Repeat the command only with the ids that it has not
   settled, because the others may have been retried since.";
+
+/// How far a time in `--older-than` may be ahead, because it may come from another machine's clock.
+const MAX_CLOCK_SKEW: Duration = Duration::from_mins(1);
 
 /// The default of `--older-than`.
 const MIN_AGE: Duration = Duration::from_mins(15);
@@ -81,9 +86,12 @@ pub(in crate::records) struct Settle {
     /// event reports a decline.
     #[arg(long)]
     pub(super) not_done: bool,
-    /// Settle only records whose latest attempt is at least this old
+    /// Settle only records whose latest attempt is at least this old, such as 35m, or not later than this
+    /// time, such as 2027-01-09T03:15:00Z
     /// [default: 15m and a question for --not-done, 15m for a --status outside of 2xx, and
     /// otherwise no limit]
+    ///
+    /// If a record has a `rerun_after` delay of more than 15m, that delay replaces the 15m.
     ///
     /// A retry may have called the provider since your search, and the charge of a killed process
     /// may still be on its way. So the time has to reach back to before your search. If that began
@@ -95,8 +103,8 @@ pub(in crate::records) struct Settle {
     ///
     /// The runs of a recovery task do not count as attempts. If your recovery task sends charges,
     /// stop it first, and wait until its last charge can appear in your search.
-    #[arg(long, value_name = "TIME", value_parser = age)]
-    older_than: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = older_than)]
+    older_than: Option<OlderThan>,
     /// Do not ask for confirmation. With this option you declare that your search has covered every
     /// call to the provider, and that no call is still on its way
     #[arg(long, short)]
@@ -109,14 +117,32 @@ pub(in crate::records) struct Settle {
     pub(super) started: Instant,
 }
 
+/// The value of `--older-than`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OlderThan {
+    Age(Duration),
+    /// Unlike an age, a time still protects later attempts when an old command is repeated.
+    Time(SystemTime),
+}
+
+impl fmt::Display for OlderThan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Age(age) => format_duration(age).fmt(f),
+            Self::Time(time) => format_rfc3339_seconds(time).fmt(f),
+        }
+    }
+}
+
 impl Settle {
     /// Returns the age that the latest attempt must have, or `None` if any age will do.
     ///
     /// A retry that has paid since the operator's search makes "not done" and "declined" wrong. No
-    /// retry makes "paid" wrong.
-    pub(super) fn min_age(&self) -> Option<Duration> {
+    /// retry makes "paid" wrong. The delay of `rerun_after` is the service's own estimate of how long
+    /// that search can miss a charge.
+    pub(super) fn min_age(&self, rerun_delay: Duration) -> Option<OlderThan> {
         let is_unpaid = self.not_done || !self.status.is_success();
-        self.older_than.or_else(|| is_unpaid.then_some(MIN_AGE))
+        self.older_than.or_else(|| is_unpaid.then(|| OlderThan::Age(MIN_AGE.max(rerun_delay))))
     }
 
     pub(super) fn needs_confirmation(&self) -> bool {
@@ -124,14 +150,15 @@ impl Settle {
     }
 }
 
-fn age(text: &str) -> Result<Duration, &'static str> {
-    let older_than = parse_duration(text)?;
-    if older_than.is_zero() {
-        return Err(
-            "this would protect no attempt: give a time that reaches back to before your search",
-        );
+fn older_than(text: &str) -> Result<OlderThan, &'static str> {
+    const NO_PROTECTION: &str =
+        "this would protect no attempt: give a time that reaches back to before your search";
+    if let Ok(time) = parse_rfc3339(text) {
+        let is_future = time > SystemTime::now() + MAX_CLOCK_SKEW;
+        return if is_future { Err(NO_PROTECTION) } else { Ok(OlderThan::Time(time)) };
     }
-    Ok(older_than)
+    let age = parse_duration(text)?;
+    if age.is_zero() { Err(NO_PROTECTION) } else { Ok(OlderThan::Age(age)) }
 }
 
 fn status(text: &str) -> Result<StatusCode, &'static str> {

@@ -82,6 +82,10 @@ async fn twelve_seconds_without_redis_stop_a_job_only_with_the_ttl_of_run() {
     let after_outage = async |options: &str| {
         let site = Site::with_max_ttl("30s").await;
         let job = site.running(&format!("{options}import a"), GATED).await;
+        // The worst moment is just before a renewal, which is due when 20 of 30 seconds are left.
+        let is_soon = |left: Duration| left < Duration::from_secs(22);
+        let is_renewed_soon = async || site.fleet[0].pttl("import").await.is_some_and(is_soon);
+        eventually(HANG, "the time of a renewal", is_renewed_soon).await;
 
         site.fleet.pause(0);
         sleep(Duration::from_secs(12)).await;
@@ -154,4 +158,23 @@ async fn after_redlock_is_killed_a_waiting_start_is_65_unless_it_may_rerun() {
 
     assert_eq!(default, (Some(65), String::new()));
     assert_eq!(rerun, (Some(0), "1\n".into()));
+}
+
+/// The stalled write keeps the key locked, so the next calls find the key in progress.
+#[cfg(feature = "sql")]
+#[tokio::test]
+async fn a_store_that_reads_but_stalls_each_write_is_69() {
+    let server = super::stores::start_postgres().await;
+    let site = Site { store: server.url("postgres"), ..Site::start().await };
+    assert_eq!(ended(site.once("import first", "true")).await.code, Some(0));
+    let _ = server.run(
+        "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql \
+         AS 'BEGIN PERFORM pg_sleep(600); RETURN NEW; END'; \
+         CREATE TRIGGER stall BEFORE INSERT ON idempotency_records \
+         FOR EACH ROW EXECUTE FUNCTION stall()",
+    );
+
+    let failed = ended(site.once("--server-wait 8s import a", "echo ran")).await;
+
+    assert_eq!((failed.code, &*failed.stdout), (Some(69), ""), "{failed:?}");
 }

@@ -201,3 +201,13 @@ async fn a_rust_program_shares_the_records() {
     assert_eq!(ended(site.once("import of-shell", "true")).await.code, Some(0));
     once.run::<(), _>("of-shell", (), async |_| panic!("a second run")).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_failed_period_says_how_to_run_it_in_a_later_period() {
+    let site = Site::start().await;
+
+    let failed = ended(site.once("--per day --zone UTC report", "echo $ONCE_KEY; false")).await;
+
+    let advice = format!("with the KEY {} in place of --per", failed.stdout.trim());
+    assert!(failed.stderr.contains(&advice), "{failed:?}");
+}

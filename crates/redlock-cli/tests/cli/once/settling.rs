@@ -29,6 +29,21 @@ async fn settle_both(job: impl Fn(&str, &str) -> Command, variables: &[(&str, &s
 }
 
 #[tokio::test]
+async fn the_command_of_an_old_message_does_not_free_the_key_of_a_later_run() {
+    let site = Site::start().await;
+    let first = ended(site.once("import a", "exit 3")).await;
+    settle(|| pasted(&first.stderr, "--not-done")).await;
+    // Records have whole seconds, so this run lasts until the next second.
+    let second = ended(site.once("import a", "sleep 1; exit 3")).await;
+
+    let stale = ended(pasted(&first.stderr, "--not-done")).await;
+
+    assert_eq!(stale.code, Some(75), "{stale:?}");
+    assert!(stale.stdout.contains("is recent"), "{stale:?}");
+    settle(|| pasted(&second.stderr, "--not-done")).await;
+}
+
+#[tokio::test]
 async fn the_commands_work_for_any_name_and_key() {
     let site = Site::start().await;
 

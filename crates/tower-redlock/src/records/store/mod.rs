@@ -8,7 +8,7 @@ pub(super) mod memory;
 mod overdue;
 pub(crate) mod readable;
 pub(crate) mod record;
-pub(super) mod redis;
+pub(crate) mod redis;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
 
@@ -325,6 +325,7 @@ pub enum WriteResult {
 /// The result of [`RecordStore::find_or_begin`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(clippy::large_enum_variant, reason = "custom stores build `Found` from an `Entry`")]
 pub enum Begun {
     /// The store had no `Entry`, or an expired one, and has stored the [`Attempt`].
     Stored,

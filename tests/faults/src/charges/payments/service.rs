@@ -109,7 +109,7 @@ async fn pay(
         {
             return Ok(decision);
         }
-        app.charge(&reference, order, this).await.ok_or(BoxError::from("no answer"))
+        app.charge(&reference, order, this).await.ok_or_else(|| BoxError::from("no answer"))
     });
     decision.await.map(answer).map_err(|_| StatusCode::BAD_GATEWAY)
 }

@@ -177,3 +177,23 @@ async fn show_invents_no_facts_for_a_request_of_the_last_release() {
         assert_eq!(record.get(field), Some(&Value::Null), "{record}");
     }
 }
+
+#[tokio::test]
+async fn the_default_age_is_the_delay_of_a_rerun_if_that_is_longer() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let with_delay = "run: 1\r\ntimeout: 300\r\ndelay: 4200\r\n";
+    crash(&shop.store, "within", 30 * 60, with_delay).await;
+    crash(&shop.store, "after", 80 * 60, with_delay).await;
+
+    for (options, code) in [
+        ("--not-done --yes --once invoices within", 75),
+        ("--done --status 402 --once invoices within", 75),
+        ("--not-done --yes --once invoices after", 0),
+        ("--not-done --older-than 20m --once invoices within", 0),
+    ] {
+        let command = format!("settle {options}");
+        let told = shop.run(&command.split(' ').collect::<Vec<_>>()).await;
+
+        assert_eq!(told.code, Some(code), "{options}: {}", told.stdout);
+    }
+}

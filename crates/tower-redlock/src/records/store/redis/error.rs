@@ -1,7 +1,7 @@
 //! The errors of the Redis store. Their messages tell the operator what to do.
 
 use std::error::Error;
-use std::fmt;
+use std::{fmt, io};
 
 use redlock_core::__private::client::CallError;
 use redlock_core::status::CauseKind;
@@ -26,6 +26,8 @@ pub(super) struct Failure {
 pub(super) enum Kind {
     /// The server has rejected the call, or the call was never sent, so nothing was written.
     Refused,
+    /// Nothing was written, because the server lacks a required append-only file.
+    NoFile,
     /// Nothing was written, because this server is not the primary for the records. A new
     /// connection may reach the right one.
     WrongServer,
@@ -125,7 +127,7 @@ impl Failure {
 
     pub(super) fn no_file() -> Self {
         let message = format!("{NO_FILE}, or accept that risk with `Persistence::NotRequired`");
-        Self::new(Kind::Refused, message)
+        Self::new(Kind::NoFile, message)
     }
 
     pub(super) fn replica() -> Self {
@@ -157,5 +159,16 @@ impl Error for Failure {}
 /// nothing.
 pub(crate) fn is_refused(error: &BoxError) -> bool {
     let kind = error.downcast_ref::<Failure>().map(|failure| failure.kind);
-    matches!(kind, Some(Kind::Refused | Kind::WrongServer))
+    matches!(kind, Some(Kind::Refused | Kind::NoFile | Kind::WrongServer))
+}
+
+/// Returns true if `error` says that Redis lacks a required append-only file. The error may come
+/// from a call to the store, or from one of its constructors.
+#[must_use]
+pub fn lacks_append_only_file(error: &(dyn Error + 'static)) -> bool {
+    let failure = match error.downcast_ref::<io::Error>() {
+        Some(error) => error.get_ref().and_then(|inner| inner.downcast_ref::<Failure>()),
+        None => error.downcast_ref::<Failure>(),
+    };
+    failure.is_some_and(|failure| failure.kind == Kind::NoFile)
 }

@@ -28,6 +28,7 @@ use redlock_core::{Config, FencingToken, Redlock};
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::error::is_refused;
+pub use self::error::lacks_append_only_file;
 use self::error::{Failure, Kind};
 use self::format::{Argument, Fields, argument};
 use self::keyspace::{Call, Keyspace, PrefixSource};

@@ -16,8 +16,11 @@ pub(crate) mod statement;
 mod tls_advice;
 mod url;
 
+use std::error::Error;
+use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlock_core::FencingToken;
@@ -393,6 +396,12 @@ impl SqlRecords {
         Ok(Self::on_own_pool(pool.map_err(connecting::explained)?))
     }
 
+    /// For the `redlock` CLI, which often ends after one lookup: saves the two connections and 30 round
+    /// trips of the pooler probe until the first write.
+    pub(crate) fn defer_pooler_probe(&self) {
+        self.state.defers_pooler_probe.store(true, Ordering::Relaxed);
+    }
+
     /// Turns off the automatic deletion of expired records, for example to keep them for an audit.
     ///
     /// By default, the store deletes expired records once a minute while it gets requests. With
@@ -656,12 +665,20 @@ fn with_advice(error: sqlx::Error) -> BoxError {
         error.code().is_some_and(|code| code == "42P01")
             || error.message().contains("no such table")
     });
-    if is_missing {
-        format!("{error}; call `SqlRecords::create_table` once").into()
-    } else {
-        error.into()
+    if is_missing { MissingTable(error).into() } else { error.into() }
+}
+
+/// The error of a statement on a database without the table.
+#[derive(Debug)]
+pub struct MissingTable(sqlx::Error);
+
+impl fmt::Display for MissingTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; call `SqlRecords::create_table` once", self.0)
     }
 }
+
+impl Error for MissingTable {}
 
 pub(crate) fn write_result(rows: u64) -> WriteResult {
     match rows {

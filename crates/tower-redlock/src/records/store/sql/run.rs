@@ -2,6 +2,7 @@
 //! closed its connection.
 
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -39,6 +40,8 @@ const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an
 #[derive(Debug, Default)]
 pub(super) struct StoreState {
     pub(super) pooler: Pooler,
+    /// True if reads do not start the pooler probe. They run in a transaction until a write has.
+    pub(super) defers_pooler_probe: AtomicBool,
     /// Until this time, the store does not reconnect when the server turns out to be read-only. The
     /// store has just tried new connections, and they have reached a read-only server too.
     read_only_until: Mutex<Option<Instant>>,
@@ -93,7 +96,9 @@ where
         let acquire = acquire(&mut lent, pool, queue, needs_ping);
         let connection = silence.during(pin!(state.probe.wait_for(&*options, acquire))).await?;
         let is_postgres = connection.is_postgres();
-        if is_postgres {
+        let is_first_try_of_read = !statement.is_write() && !needs_ping;
+        let skips_probe = is_first_try_of_read && state.defers_pooler_probe.load(Ordering::Relaxed);
+        if is_postgres && !skips_probe {
             state.pooler.probe::<DB>(&options, began).await;
             // Until the pooler probe has ended, statements run in a transaction, and a pooler that
             // forbids transactions closes the connection. The first try of a repeatable statement

@@ -9,6 +9,7 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use tokio::time::sleep;
 use tower_http::timeout::TimeoutLayer;
+use tower_redlock::idempotency::Recovery;
 use tower_redlock::layer::Disconnect;
 use tower_redlock::records::{MemoryRecords, WriteResult};
 use tower_redlock::{IdempotencyLayer, RedlockLayer};
@@ -279,4 +280,34 @@ async fn a_recovery_completes_a_request_during_its_delay() {
 
     assert!(is_replayed(&retry(&app).await));
     assert_eq!(shop.runs(), [false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_task_with_a_shorter_min_age_aborts_only_after_the_delay() {
+    for (fault, runs) in [(Fault::Error(502), 1), (Fault::Unreachable, 2)] {
+        let shop = Shop::new();
+        let layer = layer();
+        let app = shop.app(layer.clone());
+        let provider = shop.clone();
+        let recover = move |recovery: Recovery, id| {
+            let is_paid = provider.finds_charge();
+            async move {
+                let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+                if is_paid {
+                    request.complete_with(StatusCode::CREATED).await?;
+                } else {
+                    request.abort().await?;
+                }
+                Ok(())
+            }
+        };
+        let _task = tokio::spawn(layer.recovery().run(15 * MINUTE, recover));
+        fail(&app, fault).await;
+
+        sleep(2 * DELAY).await;
+
+        assert_eq!(retry(&app).await.status(), StatusCode::CREATED, "{fault:?}");
+        assert_eq!(shop.charges(), 1, "{fault:?}");
+        assert_eq!(shop.runs().len(), runs, "{fault:?}");
+    }
 }

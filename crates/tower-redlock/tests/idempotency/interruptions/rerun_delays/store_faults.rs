@@ -50,7 +50,7 @@ async fn the_delay_begins_only_when_the_store_has_kept_its_time() {
 
         store.begin_hangs.store(true, SeqCst);
         for _ in 0..2 {
-            assert_eq!(minutes_left(&app).await, 70, "{safety:?}");
+            assert_eq!(retry(&app).await.status(), StatusCode::SERVICE_UNAVAILABLE, "{safety:?}");
             sleep(DELAY + MINUTE).await;
         }
         store.begin_hangs.store(false, SeqCst);
@@ -62,13 +62,16 @@ async fn the_delay_begins_only_when_the_store_has_kept_its_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_write_of_the_time_is_repeated() {
+async fn a_refused_write_of_the_time_is_repeated_by_the_layer_or_by_the_next_retry() {
     for safety in BOTH_MODES {
         let store = Arc::new(TestStore::default());
         let app = Shop::new().app(delayed(&redlock(safety), Arc::clone(&store)));
         fail(&app, Fault::Error(502)).await;
 
         *store.begin_refusal.lock() = Some("the database is failing over".into());
+        if safety == Safety::Plain {
+            assert_eq!(retry(&app).await.status(), StatusCode::SERVICE_UNAVAILABLE);
+        }
         assert_eq!(minutes_left(&app).await, 70);
         sleep(30 * MINUTE).await;
 
@@ -120,7 +123,7 @@ async fn a_lost_answer_to_the_write_of_the_time_does_not_remove_the_record() {
         fail(&app, Fault::Error(502)).await;
 
         store.begin_fails.store(true, SeqCst);
-        assert_eq!(minutes_left(&app).await, 70);
+        assert_eq!(retry(&app).await.status(), StatusCode::SERVICE_UNAVAILABLE);
         store.begin_fails.store(false, SeqCst);
         sleep(DELAY + MINUTE).await;
 
