@@ -179,15 +179,15 @@ impl Orders for Shop {
         if order.is_paid {
             return Err(Status::already_exists("the order is paid"));
         }
-        // From here on, an error leaves the call unfinished, because the card may be charged.
-        let work = record.begin_work();
-        // Send the provider `record.id().reference()`, by which you find the charge.
-        sleep(self.work_time).await;
-        order.is_paid = true;
-        self.database.save(id, order).await;
-
-        let text = format!("{user} has paid order {id}");
-        work.finish(Ok(Response::new(Receipt { text })))
+        // An error of this work leaves the call interrupted, because the card may be charged.
+        let work = async {
+            // Send the provider `record.id().reference()`, by which you find the charge.
+            sleep(self.work_time).await;
+            order.is_paid = true;
+            self.database.save(id, order).await;
+            Ok(Response::new(Receipt { text: format!("{user} has paid order {id}") }))
+        };
+        record.run(work).await
     }
 
     /// An endless stream that only reads.
