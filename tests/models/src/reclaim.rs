@@ -9,6 +9,11 @@
 //! arrive several times, because several of them may be under way, and after the release, because
 //! the standby sends it on another connection. Clocks run at the same rate.
 //!
+//! A client may renew at any moment, which includes the early renewals of a process that knows of
+//! the quarantine. The reclaims that share a call of the script run one after the other, and none
+//! reads the key of another lock. So for one key, such a call is one [`Step::Extend`] for each of
+//! its reclaims, with no other step between them.
+//!
 //! With Sentinels, a loss can also be a failover. Processes then use the previous server for some
 //! time after the first contact with the new one, which sets no missing key until they have left.
 

@@ -16,8 +16,8 @@ use crate::clock::{Clock, Moment, millis};
 use crate::config::Config;
 use crate::key::Key;
 use crate::node::memory::dataset::Dataset;
-use crate::node::memory::record::{self, OtherHolder, refused};
-use crate::node::redis::quarantine::{arguments, decode_report};
+use crate::node::memory::record::{self, refusal};
+use crate::node::redis::quarantine::{RECLAIM_ARGUMENTS, arguments, decode_report, encode_reclaim};
 use crate::node::redis::scripts::QUARANTINE;
 use crate::protocol::votes::{ServerAnswer, Vote};
 use crate::quarantine::parameters::{QuarantineParameters, Resharding};
@@ -25,6 +25,9 @@ use crate::quarantine::state::State;
 
 /// The reply to an [`Op::Reclaim`] that has set its key.
 const GRANTED: &str = "granted";
+
+/// Separates the answers to the reclaims of one call.
+const SEPARATOR: &str = "; ";
 
 /// Returns the source of the quarantine script, as it is sent to servers.
 #[must_use]
@@ -178,6 +181,10 @@ fn count<T: Clone + PartialEq>(seen: &mut Vec<T>, name: &T) -> usize {
     1 + seen.iter().take_while(|earlier| *earlier != name).count()
 }
 
+fn first_op(requests: &[Request]) -> Result<Op, String> {
+    Ok(requests.first().ok_or("a call needs a command")?.op)
+}
+
 /// Runs the quarantine script on a real server. The arguments are encoded and the replies decoded
 /// by the production code.
 #[derive(Debug)]
@@ -189,16 +196,15 @@ pub struct Script {
 
 impl Script {
     /// Creates a runner for `source`, which is [`script`] with the test's own Lua code in front.
-    /// Each call passes three keys: the literal names `record` and `counters`, and the key of the
-    /// request.
+    /// Each call passes the literal names `record` and `counters` as its first keys.
     #[must_use]
     pub fn new(wire: Wire, source: String) -> Self {
         Self { wire, source, names: Names::default() }
     }
 
-    /// Runs a command, and returns a one-line description of the reply. `last` is appended to the
-    /// arguments, for the test's Lua code in front of the script. That code must remove it from
-    /// `ARGV`.
+    /// Runs one command, or several reclaims, and returns a one-line description of the reply.
+    /// `last` is appended to the arguments, for the test's Lua code in front of the script. That
+    /// code must remove it from `ARGV`.
     ///
     /// # Errors
     ///
@@ -206,30 +212,55 @@ impl Script {
     pub async fn call(
         &mut self,
         caller: &Caller,
-        Request { op, key, token }: &Request,
+        requests: &[Request],
         last: &str,
     ) -> Result<String, String> {
         let parameters = caller.parameters()?;
-        let op = self.names.resolve(*op);
-        let pairs = arguments(&parameters, caller.failover, caller.is_handshake, op, Some(token));
-        let mut call = self.wire.0.requests().command(7 + 2 * pairs.len());
-        call.arg("EVAL").arg(&self.source).number(3);
-        call.arg("record").arg("counters").arg(key.as_bytes());
+        let op = self.names.resolve(first_op(requests)?);
+        let reclaims = if matches!(op, Op::Reclaim { .. }) { requests } else { &[] };
+        let pairs = arguments(&parameters, caller.failover, caller.is_handshake, op);
+        let count = 6 + 2 * pairs.len() + (1 + RECLAIM_ARGUMENTS) * reclaims.len();
+        let mut call = self.wire.0.requests().command(count);
+        call.arg("EVAL").arg(&self.source).number(2 + reclaims.len() as u64);
+        call.arg("record").arg("counters");
+        for reclaim in reclaims {
+            call.arg(reclaim.key.as_bytes());
+        }
         for (name, value) in pairs {
             call.arg(name).arg(value);
         }
+        for reclaim in reclaims {
+            encode_reclaim(&mut call, &parameters, reclaim.op, &reclaim.token);
+        }
         call.arg(last);
         drop(call);
-        let state = match self.wire.0.reply().await.map_err(|cause| cause.to_string())? {
-            Frame::Integer(1) => return Ok(GRANTED.to_owned()),
-            Frame::Error(error) => refused(&parameters, &String::from_utf8_lossy(error)),
-            reply => {
-                let report = decode_report(reply, &parameters, Instant::now());
-                report.map_err(|cause| cause.to_string())?.state
-            }
+        let answers = match self.wire.0.reply().await.map_err(|cause| cause.to_string())? {
+            Frame::Array(answers) if !reclaims.is_empty() => answers.collect(),
+            reply => vec![reply; requests.len()],
         };
-        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine_ms)))
+        let mut described = Vec::new();
+        for answer in answers {
+            described.push(describe_reply(&mut self.names, answer, &parameters)?);
+        }
+        Ok(described.join(SEPARATOR))
     }
+}
+
+/// Describes the state that the script has returned, or its answer to one reclaim.
+fn describe_reply(
+    names: &mut Names,
+    reply: Frame<'_>,
+    parameters: &QuarantineParameters,
+) -> Result<String, String> {
+    let state = match reply {
+        Frame::Integer(1) => return Ok(GRANTED.to_owned()),
+        Frame::Error(error) => State::Refused(refusal(parameters, &String::from_utf8_lossy(error))),
+        reply => {
+            let report = decode_report(reply, parameters, Instant::now());
+            report.map_err(|cause| cause.to_string())?.state
+        }
+    };
+    Ok(names.describe(&state, Duration::from_millis(parameters.quarantine_ms)))
 }
 
 /// Runs the Rust version of the quarantine script on an in-memory server. In all methods, `micros`
@@ -249,21 +280,23 @@ impl Double {
     pub fn call(
         &mut self,
         caller: &Caller,
-        request: &Request,
+        requests: &[Request],
         micros: u64,
     ) -> Result<String, String> {
         let parameters = &caller.parameters()?;
-        let op = self.names.resolve(request.op);
+        let op = self.names.resolve(first_op(requests)?);
         let Caller { failover, is_handshake, .. } = *caller;
         let caller = record::Caller { parameters, failover, is_handshake, op };
-        let state = match op {
-            Op::Reclaim { .. } => match self.dataset.reclaim(caller, request, micros) {
-                ServerAnswer::Granted => return Ok(GRANTED.to_owned()),
-                refusal => State::Refused(refusal.into()),
-            },
-            _ => self.dataset.call(caller, micros, OtherHolder::default()),
+        let length = Duration::from_millis(parameters.quarantine_ms);
+        if !matches!(op, Op::Reclaim { .. }) {
+            return Ok(self.names.describe(&self.dataset.call(caller, micros), length));
+        }
+        let answers = self.dataset.reclaim(caller, requests, micros);
+        let describe = |answer| match answer {
+            ServerAnswer::Granted => GRANTED.to_owned(),
+            refusal => self.names.describe(&State::Refused(refusal.into()), length),
         };
-        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine_ms)))
+        Ok(answers.into_iter().map(describe).collect::<Vec<_>>().join(SEPARATOR))
     }
 
     /// Restarts the server with its data.

@@ -17,6 +17,7 @@ mod lock_copies;
 mod needless_outages;
 mod quarantine;
 mod quarantine_scenarios;
+mod reclaims;
 mod required_rights;
 mod rolling_restarts;
 mod server_checks;

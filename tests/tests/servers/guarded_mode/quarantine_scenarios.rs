@@ -70,7 +70,10 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         (" and its_run == run then return quarantine", " then return quarantine"),
         ("if not evictions or notice() then", "if not evictions then"),
         ("then holder = entry.token end", "then end"),
-        ("if entry then write_entry(entry, request.token, now + ttl) end", ""),
+        ("if entry then write_entry(entry, token, now + ttl) end", ""),
+        ("local last = last_named + 3 * i", "local last = last_named + 3"),
+        ("KEYS[2 + i]", "KEYS[3]"),
+        ("if left > tonumber(ttl) then ttl = integer(left) end", ""),
         ("if evicted_at() then end_quarantine", "if notice() then end_quarantine"),
         ("not may_evict and evictions == 0", "evictions == 0"),
         ("evictions == 0 and has_complete_statistics()", "has_complete_statistics()"),
@@ -275,7 +278,7 @@ impl World {
         let mut caller = self.callers[name].clone();
         caller.micros = self.now * 1_000;
         caller.failover = caller.failover.map(|behind| self.failover - behind);
-        let request = request(command);
+        let requests: Vec<_> = command.split(|word| *word == "and").map(request).collect();
         let clock = self.clock();
         self.set_info(
             "uptime_in_seconds",
@@ -285,8 +288,8 @@ impl World {
             self.info.iter().map(|(name, value)| format!("{name}:{value}")).collect();
         let fake =
             json!({"time": [clock / 1_000, clock % 1_000 * 1_000], "info": info.join("\r\n")});
-        let script = self.script.call(&caller, &request, &fake.to_string()).await?;
-        Ok((script, self.double.call(&caller, &request, clock * 1_000)?))
+        let script = self.script.call(&caller, &requests, &fake.to_string()).await?;
+        Ok((script, self.double.call(&caller, &requests, clock * 1_000)?))
     }
 
     /// The real key expires by the real clock, so its lifetime is compared in hours.
@@ -435,8 +438,9 @@ fn request(command: &[&str]) -> Request {
         other => panic!("unknown command {other}"),
     };
     let token = format!("{}:{:032x}", words.take("token").unwrap_or("none"), 1).parse().unwrap();
+    let key = Key::new(words.take("key").unwrap_or("lock")).unwrap();
     words.end();
-    Request { op, key: Key::new("lock").unwrap(), token }
+    Request { op, key, token }
 }
 
 /// Arguments of the forms `name=value`, `flag` and `#number`.

@@ -11,7 +11,9 @@ use crate::clock::millis;
 use crate::key::Key;
 #[cfg(feature = "test-util")]
 use crate::node::memory::expiring::Expiring;
-use crate::node::memory::record::{self, Caller, OtherHolder, Process, Server};
+use crate::node::memory::record::{self, Caller, Process, Record, Server};
+#[cfg(feature = "test-util")]
+use crate::node::memory::record::{ReclaimRule, refusal};
 #[cfg(feature = "test-util")]
 use crate::node::round::Request;
 use crate::protocol::op::Op;
@@ -44,23 +46,23 @@ impl Dataset {
         op: Op,
         micros: u64,
     ) -> State {
-        self.call(Caller::without_failovers(parameters, op), micros, OtherHolder::default())
+        self.call(Caller::without_failovers(parameters, op), micros)
     }
 
     /// Runs the Rust version of `quarantine.lua` on this data.
-    pub(crate) fn call(
-        &mut self,
-        caller: Caller<'_>,
-        micros: u64,
-        other_holder: OtherHolder,
-    ) -> State {
+    pub(crate) fn call(&mut self, caller: Caller<'_>, micros: u64) -> State {
+        let (server, kept) = self.for_script(micros);
+        record::call(caller, server, kept)
+    }
+
+    /// Returns what the quarantine script works on: the server, and its server record.
+    fn for_script(&mut self, micros: u64) -> (Server<'_>, &mut Option<Record>) {
         let run = self.run;
         let replid = self.replid();
         let process = self.process;
         let now = micros / 1_000;
         let counters = &mut self.counters;
-        let server = Server { run, replid, process, now, counters, other_holder };
-        record::call(caller, server, &mut self.record)
+        (Server { run, replid, process, now, counters }, &mut self.record)
     }
 
     /// Restarts the server with its data.
@@ -84,20 +86,39 @@ impl Dataset {
 
 #[cfg(feature = "test-util")]
 impl Dataset {
-    /// Runs an [`Op::Reclaim`] in the default mode.
+    /// Runs one call of the quarantine script for the [reclaims](Op::Reclaim) in `requests`, and
+    /// returns an answer for each.
     pub(crate) fn reclaim(
         &mut self,
         caller: Caller<'_>,
-        request: &Request,
+        requests: &[Request],
         micros: u64,
+    ) -> Vec<ServerAnswer> {
+        let (server, kept) = self.for_script(micros);
+        let rule = record::begin_reclaims(caller, server, kept);
+        let answer = |request| match &rule {
+            Ok(rule) => self.reclaim_one(*rule, caller.parameters, request, micros / 1_000),
+            Err(refusal) => refusal.answer.clone(),
+        };
+        requests.iter().map(answer).collect()
+    }
+
+    fn reclaim_one(
+        &mut self,
+        rule: ReclaimRule,
+        parameters: &QuarantineParameters,
+        request: &Request,
+        now: u64,
     ) -> ServerAnswer {
-        let now = micros / 1_000;
         let [has_key, has_copy] = [&self.held, &self.lock_copies].map(|locks| {
             locks.get(&request.key, now).is_some_and(|holder| *holder != request.token)
         });
-        match (self.call(caller, micros, OtherHolder { has_key, has_copy }), request.op) {
-            (State::Refused(refusal), _) => refusal.answer,
-            (_, Op::Reclaim { ttl, .. }) if self.notice().is_some() => {
+        let has_other_holder = has_key || (has_copy && rule.has_notice);
+        if has_other_holder || rule.is_refused(parameters.leaving_for(request.op), now) {
+            return refusal(parameters, "TRYAGAIN it is in quarantine").answer;
+        }
+        match request.op {
+            Op::Reclaim { ttl, .. } if self.notice().is_some() => {
                 self.extend_with_copy(request, ttl, now)
             }
             _ => self.run(request, now),
