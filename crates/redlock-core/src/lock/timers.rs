@@ -98,6 +98,11 @@ impl TimerQueue {
         elapsed.take(TIMERS_PER_TURN).map(|(_, lock)| Arc::clone(lock)).collect()
     }
 
+    /// The first [`TIMERS_PER_TURN`] locks, whether or not their timers have elapsed.
+    pub(super) fn upcoming(&self) -> impl Iterator<Item = &Arc<HeldLock>> {
+        self.locks().take(TIMERS_PER_TURN)
+    }
+
     fn replace(&mut self, lock: &Arc<HeldLock>, old: Option<Moment>, new: Option<Moment>) {
         if old == new {
             return;

@@ -15,6 +15,7 @@ mod long_lists;
 mod overlapping_extensions;
 mod provision;
 mod renewal;
+mod renewal_in_quarantine;
 mod slots;
 mod split_votes;
 mod testing;

@@ -266,6 +266,12 @@ impl States {
         self.reports.lock().get(server)?.clone()
     }
 
+    /// True if the last report of a server says that it is in quarantine.
+    pub(crate) fn is_quarantined(&self, server: usize) -> bool {
+        let reports = self.reports.lock();
+        matches!(reports.get(server), Some(Some(Report { state: State::Quarantined(_), .. })))
+    }
+
     /// Returns the shortest quarantine length of this process, and of any other process that the
     /// servers have reported.
     pub(crate) fn shortest_quarantine(&self) -> Duration {
