@@ -24,14 +24,22 @@ pub(crate) enum Fault {
     RestartOne,
     /// The only server restarts
     RestartOnly,
+    /// The only server restarts, and the locks are spread over 500 clients
+    RestartShared,
 }
 
 impl Fault {
     pub(super) const fn servers(self) -> usize {
         match self {
-            Self::RestartOnly => 1,
+            Self::RestartOnly | Self::RestartShared => 1,
             Self::None | Self::Stall | Self::Block | Self::RestartOne => 3,
         }
+    }
+
+    /// The number of clients that hold the locks. Each has its own connections and its own renewer,
+    /// like an instance of a service.
+    pub(super) const fn clients(self) -> usize {
+        if matches!(self, Self::RestartShared) { 500 } else { 1 }
     }
 
     /// Causes the fault, and returns when the servers and the runtime run again.
@@ -44,7 +52,7 @@ impl Fault {
                 fleet.iter().for_each(RedisServer::resume);
             }
             Self::Block => block_runtime(ttl).await?,
-            Self::RestartOne | Self::RestartOnly => fleet.restart(0).await,
+            Self::RestartOne | Self::RestartOnly | Self::RestartShared => fleet.restart(0).await,
         }
         Ok(())
     }
@@ -58,6 +66,7 @@ impl fmt::Display for Fault {
             Self::Block => "the runtime is blocked",
             Self::RestartOne => "one of three restarts",
             Self::RestartOnly => "the only server restarts",
+            Self::RestartShared => "the only server restarts under 500 clients",
         })
     }
 }

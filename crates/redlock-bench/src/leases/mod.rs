@@ -36,13 +36,14 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     for &fault in faults {
         for &count in scale.only.leases.as_deref().unwrap_or(&LEASES) {
             let fleet = Fleet::start(fault.servers()).await;
-            let redlock = connect(settings(&fleet.urls(), Library::Guarded)?.ttl(ttl)).await?;
+            let clients = connect_all(&fleet, ttl, fault.clients()).await?;
             if fault == Fault::None {
-                measure_costs(&mut section, &fleet, &redlock, count).await?;
+                measure_costs(&mut section, &fleet, &clients, count).await?;
             } else {
-                count_losses(&mut section, &fleet, &redlock, count, fault).await?;
+                count_losses(&mut section, &fleet, &clients, count, fault).await?;
             }
-            if redlock.shutdown(MAX_WAIT).await.unreleased > 0 {
+            let closed = join_all(clients.iter().map(|client| client.shutdown(MAX_WAIT))).await;
+            if closed.iter().any(|closed| closed.unreleased > 0) {
                 return Err(format!("some leases were not released ({fault})").into());
             }
         }
@@ -50,14 +51,26 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     Ok(section)
 }
 
+/// Connects `count` clients, of which the first provisions the servers.
+async fn connect_all(fleet: &Fleet, ttl: Duration, count: usize) -> Result<Vec<Redlock>> {
+    let settings = settings(&fleet.urls(), Library::Guarded)?.ttl(ttl);
+    let mut clients = vec![connect(settings.clone()).await?];
+    while clients.len() < count {
+        let client = Redlock::new(settings.clone().build()?);
+        all_vote(&client).await;
+        clients.push(client);
+    }
+    Ok(clients)
+}
+
 async fn measure_costs(
     section: &mut Section,
     fleet: &Fleet,
-    redlock: &Redlock,
+    clients: &[Redlock],
     count: usize,
 ) -> Result<()> {
     let before = used_memory(fleet).await;
-    let guards = lock_all(redlock, count).await?;
+    let guards = lock_all(clients, count).await?;
     let grown = used_memory(fleet).await - before;
 
     let client = own_cpu_time();
@@ -71,7 +84,7 @@ async fn measure_costs(
     let per_renewal = |time: Duration| time.as_secs_f64() * 1e6 / all;
     section.add(
         "guarded",
-        format!("{count} leases of {:?}", redlock.config().ttl()),
+        format!("{count} leases of {:?}", clients[0].config().ttl()),
         [
             ("server bytes", grown / (count * fleet.len()) as f64),
             ("client µs", per_renewal(client)),
@@ -88,15 +101,15 @@ async fn measure_costs(
 async fn count_losses(
     section: &mut Section,
     fleet: &Fleet,
-    redlock: &Redlock,
+    clients: &[Redlock],
     count: usize,
     fault: Fault,
 ) -> Result<()> {
-    let guards = lock_all(redlock, count).await?;
+    let guards = lock_all(clients, count).await?;
 
-    fault.inject(fleet, redlock.config().ttl()).await?;
+    fault.inject(fleet, clients[0].config().ttl()).await?;
     // The end of a quarantine belongs to the fault, because all keys are then set again.
-    all_vote(redlock).await;
+    all_vote(&clients[0]).await;
     watch(&guards).await;
 
     let lost = guards.iter().filter(|guard| guard.is_lost()).count();
@@ -104,24 +117,22 @@ async fn count_losses(
     let keys = fewest_keys(fleet).await;
     let figures = [("kept", kept as f64), ("lost", lost as f64), ("fewest keys", keys as f64)];
     section.add("guarded", format!("{count}: {fault}"), figures);
-    // A single server in quarantine can renew only a limited number of locks.
-    if fault != Fault::RestartOnly {
-        section.expect_exactly("lost", AtMost(0.0));
-        section.expect("fewest keys", AtLeast(count as f64));
-    }
+    section.expect_exactly("lost", AtMost(0.0));
+    section.expect("fewest keys", AtLeast(count as f64));
     Ok(())
 }
 
 /// Acquires the locks evenly over the time between two renewals. So renewals are due all the time,
-/// as in a service, and a fault meets leases of every age.
-async fn lock_all(redlock: &Redlock, count: usize) -> Result<Vec<Guard>> {
-    let taken_over = redlock.config().ttl() / 3;
+/// as in a service, and a fault meets leases of every age. The clients take turns.
+async fn lock_all(clients: &[Redlock], count: usize) -> Result<Vec<Guard>> {
+    let taken_over = clients[0].config().ttl() / 3;
     let start = Instant::now();
     let lock = async |task: usize| {
         let mut guards = Vec::new();
         for lease in (task..count).step_by(TASKS) {
             sleep_until(start + taken_over.mul_f64(lease as f64 / count as f64)).await;
-            let lock = redlock.lock(format!("lease:{lease}")).wait(MAX_WAIT);
+            let client = &clients[lease % clients.len()];
+            let lock = client.lock(format!("lease:{lease}")).wait(MAX_WAIT);
             guards.push(lock.await?);
         }
         Result::Ok(guards)
