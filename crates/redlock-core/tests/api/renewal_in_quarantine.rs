@@ -153,3 +153,23 @@ async fn a_lease_that_was_not_reclaimed_is_checked_when_the_quarantine_ends() {
 
     assert_eq!(guard.state(), LeaseState::Lost(LostReason::TakenOver));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_was_reclaimed_only_in_an_earlier_quarantine_is_checked_too() {
+    let cluster = Cluster::new(1);
+    let server = cluster.server(0);
+    let redlock = cluster.redlock();
+    let guard = redlock.lock("order").ttl(30 * SECOND).await.unwrap();
+    server.restart_empty();
+    while server.holder("order").is_none() {
+        sleep(STEP).await;
+    }
+    sleep(SECOND).await;
+    server.restart_empty();
+    sleep(2 * SECOND).await;
+
+    redlock.provision().await.unwrap();
+    sleep(2 * SECOND).await;
+
+    assert_eq!(guard.state(), LeaseState::Lost(LostReason::TakenOver));
+}

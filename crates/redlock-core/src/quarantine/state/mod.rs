@@ -13,7 +13,7 @@
 pub(crate) mod events;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -236,6 +236,7 @@ pub(crate) struct States {
     /// A copy of [`State::keeps_copies`] for each server, so that calls can read it without
     /// locking `reports`.
     keep_copies: Box<[AtomicBool]>,
+    last_quarantine: AtomicU64,
 }
 
 impl States {
@@ -250,6 +251,7 @@ impl States {
             config_acceptances: ConfigAcceptances::new(servers),
             nearly_full: (0..servers).map(|_| AtomicBool::default()).collect(),
             keep_copies: (0..servers).map(|_| AtomicBool::default()).collect(),
+            last_quarantine: AtomicU64::default(),
         })
     }
 
@@ -266,10 +268,18 @@ impl States {
         self.reports.lock().get(server)?.clone()
     }
 
-    /// True if the last report of a server says that it is in quarantine.
-    pub(crate) fn is_quarantined(&self, server: usize) -> bool {
-        let reports = self.reports.lock();
-        matches!(reports.get(server), Some(Some(Report { state: State::Quarantined(_), .. })))
+    /// Returns the number of a server's quarantine, if its last report says that it is in one.
+    pub(crate) fn quarantine_of(&self, server: usize) -> Option<u64> {
+        match &self.reports.lock().get(server)?.as_ref()?.state {
+            State::Quarantined(quarantine) => Some(quarantine.number),
+            State::Voting(_) | State::Refused(_) => None,
+        }
+    }
+
+    /// Returns the number of the last quarantine that any server has reported, even if that
+    /// quarantine is over. Returns 0 if there was none.
+    pub(crate) fn last_quarantine(&self) -> u64 {
+        self.last_quarantine.load(Ordering::Relaxed)
     }
 
     /// Returns the shortest quarantine length of this process, and of any other process that the
@@ -331,6 +341,9 @@ impl ReportSink {
         states.follow_clock(*server, &report);
         if let Some(keeps_copies) = states.keep_copies.get(*server) {
             keeps_copies.store(report.state.keeps_copies(), Ordering::Relaxed);
+        }
+        if let State::Quarantined(quarantine) = &report.state {
+            states.last_quarantine.store(quarantine.number, Ordering::Relaxed);
         }
         let now = report.state.clone();
         let before = last.replace(report).map(|before| before.state);
