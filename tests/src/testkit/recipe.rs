@@ -3,13 +3,13 @@
 const BEGIN: &str = "// The recipe begins.";
 const END: &str = "// The recipe ends.";
 
-/// Panics unless a code block of `page` shows the recipe in `tested`, line by line.
+/// Panics unless a code block of `page` shows the recipe in `tested`.
 ///
 /// - `page` is Markdown, or Rust source with doc comments. Lines that rustdoc hides don't count.
 /// - `tested` is Rust source. Each part between the lines `// The recipe begins.` and
 ///   `// The recipe ends.` is a recipe. Without these lines, the whole text is one.
 ///
-/// Indentation and empty lines may differ.
+/// The layout may differ, because the book's column is narrower than our source files.
 #[track_caller]
 pub fn assert_printed(page: &str, tested: &str) {
     if let Err(difference) = compare(page, tested) {
@@ -18,19 +18,41 @@ pub fn assert_printed(page: &str, tested: &str) {
 }
 
 fn compare(page: &str, tested: &str) -> Result<(), String> {
-    let blocks = code_blocks(page);
+    let blocks: Vec<_> = code_blocks(page).iter().map(|block| without_layout(block)).collect();
     let tested: Vec<_> = tested.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     for recipe in recipes(&tested)? {
         if recipe.is_empty() {
             return Err("the tested recipe is empty".into());
         }
-        let starts = blocks.iter().flat_map(|block| (0..block.len()).map(|start| &block[start..]));
-        let equal = starts.map(|rest| rest.iter().zip(recipe).take_while(|(a, b)| a == b).count());
-        if let Some(line) = recipe.get(equal.max().unwrap_or(0)) {
+        let is_printed = |lines: &[&str]| {
+            let code = without_layout(lines);
+            blocks.iter().any(|block| block.contains(code.trim_end_matches(',')))
+        };
+        if !is_printed(recipe) {
+            let equal = (0..recipe.len()).rfind(|end| is_printed(&recipe[..*end]));
+            let line = recipe[equal.unwrap_or(0)];
             return Err(format!("the page differs from the tested recipe at `{line}`"));
         }
     }
     Ok(())
+}
+
+/// Joins the lines without what rustfmt changes when it wraps them: white space, trailing commas,
+/// and the markers of a comment's further lines.
+fn without_layout(lines: &[&str]) -> String {
+    let mut code = String::new();
+    let mut is_in_comment = false;
+    for line in lines {
+        let is_comment = line.starts_with("//");
+        // The end of a comment is kept, so that code which is commented out differs.
+        if is_in_comment && !is_comment {
+            code.push('\n');
+        }
+        let text = if is_in_comment && is_comment { line.trim_start_matches('/') } else { line };
+        code.extend(text.split_whitespace());
+        is_in_comment = is_comment;
+    }
+    code.replace(",)", ")").replace(",]", "]").replace(",}", "}").replace(",>", ">")
 }
 
 fn recipes<'a>(lines: &'a [&'a str]) -> Result<Vec<&'a [&'a str]>, String> {
@@ -83,6 +105,16 @@ mod tests {
             assert_eq!(compare(page, recipe), Ok(()));
             assert_eq!(compare(page, &format!("x();\n{BEGIN}\n{recipe}\n{END}\ny();")), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_recipe_may_be_wrapped_but_not_commented_out() {
+        let recipe = "// One two.\nlet x = a(b, c).d();";
+        let wrapped = "```\n// One\n// two.\nlet x = a(\n    b,\n    c,\n)\n.d();\n```";
+        let commented_out = "```\n// One two.\n// let x = a(b, c).d();\n```";
+
+        assert_eq!(compare(wrapped, recipe), Ok(()));
+        assert!(compare(commented_out, recipe).is_err());
     }
 
     #[test]
