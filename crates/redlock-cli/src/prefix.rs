@@ -26,7 +26,7 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 /// The keys of all those prefixes then look like the command's own.
 const SHORT_SEARCH_TIME: Duration = Duration::from_millis(200);
 
-const UNKNOWN: &str =
+const WHY_NO_PREFIX_IS_KNOWN: &str =
     "Servers learn no prefixes in the plain mode, and forget them when they lose their data";
 
 /// The key prefix of this command, and what the servers know of it.
@@ -139,7 +139,7 @@ impl Prefix {
         }
         let others = match &*list(&self.others) {
             "" if self.expects_new_servers => return,
-            "" => UNKNOWN.into(),
+            "" => WHY_NO_PREFIX_IS_KNOWN.into(),
             others => format!("Other processes have used {others}"),
         };
         let (article, user) =
@@ -156,7 +156,7 @@ impl Prefix {
             all.insert(self.own.clone());
         }
         let found = match &*list(&all) {
-            "" => format!("No prefix in use was found. {UNKNOWN}"),
+            "" => format!("No prefix in use was found. {WHY_NO_PREFIX_IS_KNOWN}"),
             all => format!("Key prefixes in use: {all}. Set that of your service"),
         };
         print_message(&format!(

@@ -38,7 +38,10 @@ impl CallGate {
 
     /// Runs the work of a leader. Each call that `work` makes also passes `gates`, whichever
     /// `Redlock` its `Once` has.
-    pub(crate) fn enclose<F: Future>(gates: [Self; 2], work: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn run_behind_gates<F: Future>(
+        gates: [Self; 2],
+        work: F,
+    ) -> impl Future<Output = F::Output> {
         let mut all = LEADER_GATES.try_get().unwrap_or_default();
         all.extend(gates);
         LEADER_GATES.scope(all, work)

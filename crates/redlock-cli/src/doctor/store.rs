@@ -11,7 +11,7 @@ use tower_redlock::{__private::id_of_call, records::RecordStore};
 
 use super::records::{self, MAX_COUNTED, Unfinished};
 use crate::failure::Failure;
-use crate::records::{Backend, NO_FILE, StoreOptions, VARIABLE};
+use crate::records::{Backend, NO_APPEND_ONLY_FILE, StoreOptions, VARIABLE};
 #[cfg(feature = "sql")]
 use crate::records::{lacks_table, unreadable};
 use crate::servers::Servers;
@@ -21,7 +21,7 @@ use crate::servers::Servers;
 /// shorter than the deadline of `redlock records`, whose error advises an option that `doctor` lacks.
 const TOTAL_WAIT: Duration = Duration::from_secs(9);
 
-const ACCEPTED: &str = "`redlock once` accepts this store";
+const STORE_IS_ACCEPTED: &str = "`redlock once` accepts this store";
 #[cfg(feature = "sql")]
 const NO_RECORDS_YET: &str = "the table idempotency_records does not exist. If a service or a job \
                               has already stored records, this is the wrong database";
@@ -29,7 +29,7 @@ const NO_RECORDS_YET: &str = "the table idempotency_records does not exist. If a
 const NO_TABLE: &str = "`redlock once` creates the missing table, if its user may create tables";
 
 /// The name of the finding of `diagnose` for a Redis that reports no append-only file.
-const WITHOUT_FILE: &str = "records without an append-only file";
+const NO_APPEND_ONLY_FILE_FINDING: &str = "records without an append-only file";
 
 /// What `doctor` has learned about the store within [`TOTAL_WAIT`].
 #[derive(Debug, Default)]
@@ -68,11 +68,12 @@ impl NamedStore {
         match &store.records {
             Backend::Redis(records) => {
                 let findings = records.diagnose().await;
-                let lacks_file = findings.iter().any(|(name, _)| *name == WITHOUT_FILE);
+                let lacks_file =
+                    findings.iter().any(|(name, _)| *name == NO_APPEND_ONLY_FILE_FINDING);
                 self.verdict_of_once = if lacks_file {
-                    Some(NO_FILE)
+                    Some(NO_APPEND_ONLY_FILE)
                 } else {
-                    findings.is_empty().then_some(ACCEPTED)
+                    findings.is_empty().then_some(STORE_IS_ACCEPTED)
                 };
                 self.warnings.extend(findings.into_iter().map(|(_, warning)| warning));
             }
@@ -88,7 +89,7 @@ impl NamedStore {
                     self.warnings.push(NO_RECORDS_YET.into());
                     return Ok(());
                 }
-                self.verdict_of_once = Some(ACCEPTED);
+                self.verdict_of_once = Some(STORE_IS_ACCEPTED);
             }
         }
         let unfinished = Unfinished::of(&store.list(MAX_COUNTED).await?);

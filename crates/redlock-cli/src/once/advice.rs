@@ -57,7 +57,7 @@ impl SettleCommands {
 
     /// The advice for a job whose outcome is unknown, and whose run has ended at `end`. With that
     /// time, `--not-done` refuses a later run, of which the reader of this message knows nothing.
-    pub(super) fn either(&self, end: Timestamp) -> String {
+    pub(super) fn for_both_outcomes(&self, end: Timestamp) -> String {
         let Self { settle, record, .. } = self;
         format!(
             "Find out what the job has done. If its work is complete, or you have completed it:\n  \

@@ -76,7 +76,7 @@ impl Call<'_> {
             }
         };
         // These messages come last, because they may suspend `redlock` until `fg`.
-        for message in &work.postponed {
+        for message in &work.postponed_messages {
             print_message(message);
         }
         ended
@@ -257,7 +257,7 @@ impl Call<'_> {
         };
         append(
             &mut failure,
-            &format!("{} {what}. {next}.\n{}", self.title(), self.commands.either(end)),
+            &format!("{} {what}. {next}.\n{}", self.title(), self.commands.for_both_outcomes(end)),
         );
         self.add_note_on_period(&mut failure);
         failure

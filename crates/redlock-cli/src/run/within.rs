@@ -19,7 +19,7 @@ pub(crate) enum Ending {
 pub(crate) struct Supervised {
     pub(crate) ending: Ending,
     /// The messages that may be printed only when no lock is held.
-    pub(crate) postponed: Vec<String>,
+    pub(crate) postponed_messages: Vec<String>,
 }
 
 impl Run {
@@ -32,8 +32,10 @@ impl Run {
         redlock: &Redlock,
         listeners: &mut Listeners,
     ) -> Supervised {
-        let not_started =
-            |failure| Supervised { ending: Ending::NotStarted(failure), postponed: Vec::new() };
+        let not_started = |failure| Supervised {
+            ending: Ending::NotStarted(failure),
+            postponed_messages: Vec::new(),
+        };
         let locked = tokio::select! {
             biased;
             loss = self.runs_out(outer, redlock.config()) => Err(Failure::new(UNAVAILABLE, loss)),
@@ -58,6 +60,6 @@ impl Run {
             Ok(code) => Ending::Failed(Failure::new(code, "")),
             Err(failure) => Ending::Failed(failure),
         };
-        Supervised { ending, postponed: process.postponed().to_vec() }
+        Supervised { ending, postponed_messages: process.postponed_messages().to_vec() }
     }
 }

@@ -116,7 +116,7 @@ pub(super) fn secret(text: &str) -> &str {
 pub(super) fn is_variable(text: &str) -> bool {
     let name = text.strip_prefix("${").and_then(|name| name.strip_suffix('}'));
     let name = name.or_else(|| text.strip_prefix("$(").and_then(|name| name.strip_suffix(')')));
-    name.is_some_and(|name| !name.is_empty() && name.chars().all(is_of_name))
+    name.is_some_and(|name| !name.is_empty() && name.chars().all(is_name_character))
 }
 
 /// Parses a boolean such as `true`, `yes` or `off`, ignoring case.
@@ -183,7 +183,7 @@ fn has_comment(text: &str) -> bool {
 fn has_variable(text: &str) -> bool {
     text.match_indices('$').any(|(at, _)| {
         let rest = &text[at + 1..];
-        let end = rest.find(|c: char| !is_of_name(c)).unwrap_or(rest.len());
+        let end = rest.find(|c: char| !is_name_character(c)).unwrap_or(rest.len());
         let name = &rest[..end];
         match rest.chars().next() {
             Some('{') => rest.contains('}'),
@@ -201,7 +201,7 @@ fn has_placeholder(text: &str) -> bool {
     let is_name = |name: &str| {
         name.len() > 2
             && name.starts_with(|c: char| c.is_ascii_uppercase())
-            && name.chars().all(|c| is_of_name(c) && !c.is_ascii_lowercase())
+            && name.chars().all(|c| is_name_character(c) && !c.is_ascii_lowercase())
     };
     let has_name = |mark| between(text, (mark, mark)).any(is_name);
     text.contains(NO_VALUE) || placeholders(text).next().is_some() || has_name("%") || has_name("@")
@@ -219,7 +219,7 @@ fn between<'t>(text: &'t str, (begin, end): (&'t str, &'t str)) -> impl Iterator
 }
 
 /// True if `c` can be part of the name of a variable.
-fn is_of_name(c: char) -> bool {
+fn is_name_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 

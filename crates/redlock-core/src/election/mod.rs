@@ -241,7 +241,7 @@ impl Election {
                 guard.lease().0.lose(LostReason::Closed);
                 None
             }
-            output = CallGate::enclose(gates, work(term.clone())) => Some(output),
+            output = CallGate::run_behind_gates(gates, work(term.clone())) => Some(output),
         };
         if output.is_none() && self.redlock.context.closing.initialized() {
             guard.keep_on_close();

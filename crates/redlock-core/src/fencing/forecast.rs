@@ -75,7 +75,7 @@ pub(crate) struct Forecast {
 
 impl Forecast {
     /// Records `read`, and returns the number that the next proposal should reach.
-    pub(crate) fn after(&mut self, read: CounterRead) -> u64 {
+    pub(crate) fn next_proposal(&mut self, read: CounterRead) -> u64 {
         let CounterRead { counter, round_trip, time } = read;
         let longest = self.last_round_trip.saturating_mul(2).max(PLAUSIBLE_ROUND_TRIP);
         let round_trip = round_trip.min(longest);
@@ -121,7 +121,7 @@ mod tests {
         let mut time = 680;
         counters.map(|counter| {
             time += 320;
-            forecast.after(CounterRead { counter, round_trip: 320, time })
+            forecast.next_proposal(CounterRead { counter, round_trip: 320, time })
         })
     }
 
@@ -135,7 +135,8 @@ mod tests {
         let mut forecast = Forecast::default();
 
         let leads = [8_000_000, 16_000_000].map(|time| {
-            forecast.after(CounterRead { counter: time, round_trip: 8_000_000, time }) - time
+            forecast.next_proposal(CounterRead { counter: time, round_trip: 8_000_000, time })
+                - time
         });
 
         assert_eq!(leads, [500_000, 1_000_000]);

@@ -34,7 +34,7 @@ impl HeldLock {
     /// Until [`begin_min_hold`](Self::begin_min_hold) is called, a release still frees the key at
     /// once.
     pub(crate) async fn store_long_hold(&self, min_hold: Duration) -> Result<(), LockError> {
-        if !self.config.is_long_hold(min_hold) {
+        if !self.config.min_hold_exceeds_max_ttl(min_hold) {
             return Ok(());
         }
         let lost = self.wait_for(|state| match state {
@@ -69,7 +69,7 @@ impl HeldLock {
     pub(crate) fn begin_min_hold(&self, min_hold: Duration) {
         let mut validity = self.validity.lock();
         let now = self.config.clock.now();
-        if self.config.is_long_hold(min_hold) {
+        if self.config.min_hold_exceeds_max_ttl(min_hold) {
             validity.begin_long_hold(min_hold, now);
         } else {
             validity.begin_min_hold(min_hold, now);

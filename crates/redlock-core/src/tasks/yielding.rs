@@ -10,7 +10,7 @@ use tokio::task::coop::{consume_budget, has_budget_remaining};
 use tokio::task::yield_now;
 
 /// The cooperative budget that tokio gives to a task.
-const BUDGET: usize = 128;
+const TASK_BUDGET: usize = 128;
 
 /// Yields if the task has used up its cooperative budget. Many calls of this library return without
 /// any I/O, for example when they fail at once during an outage. Without this function, a loop of
@@ -56,7 +56,7 @@ pub(crate) async fn requeue() {
 /// of its thread, so don't call this function on a busy runtime.
 pub(crate) async fn end_wake_chain() -> Infallible {
     // The loop needs a bound, because the budget of an unconstrained task never runs out.
-    for _ in 0..BUDGET {
+    for _ in 0..TASK_BUDGET {
         if !has_budget_remaining() {
             break;
         }

@@ -63,7 +63,7 @@ pub(super) fn start(
             None => {}
             Some(Entry::Finished(record)) => return replay(settings, id, input, record),
             Some(Entry::Unfinished(attempt)) => {
-                if differ(input, attempt.run_info.input) {
+                if inputs_differ(input, attempt.run_info.input) {
                     return Err(telemetry.key_reused(id));
                 }
                 // A record with an end belongs to an interrupted run, so the call can fail without
@@ -84,7 +84,7 @@ pub(super) fn start(
 }
 
 /// Returns true if a call and a record both have an input, and these are not the same.
-fn differ(of_call: Option<InputHash>, stored: Option<InputHash>) -> bool {
+fn inputs_differ(of_call: Option<InputHash>, stored: Option<InputHash>) -> bool {
     of_call.zip(stored).is_some_and(|(of_call, stored)| of_call != stored)
 }
 
@@ -94,7 +94,7 @@ fn replay(
     input: Option<InputHash>,
     record: Record,
 ) -> Result<Started<'_>, Error> {
-    if differ(input, InputHash::from_trailers(&record.trailers)) {
+    if inputs_differ(input, InputHash::from_trailers(&record.trailers)) {
         return Err(settings.telemetry.key_reused(id));
     }
     Ok(Started::Replay(record))
@@ -226,7 +226,7 @@ fn check_rerun(
 ) -> Result<Attempt, Box<Refusal>> {
     let has_crashed = !interrupted.has_end();
     let ended = settings.with_delay(interrupted.with_end(Some(settings.timeout)));
-    let is_key_reused = differ(input, ended.run_info.input);
+    let is_key_reused = inputs_differ(input, ended.run_info.input);
     let until_rerun = settings.until_rerun(&ended);
     if is_key_reused || until_rerun != Some(Duration::ZERO) {
         return Err(Box::new(Refusal { ended, has_crashed, is_key_reused, until_rerun }));

@@ -15,7 +15,7 @@ use super::run_info::{EndReason, whole_seconds};
 
 /// Stored times are whole seconds, rounded down. So an event may have happened up to this much
 /// later than its stored time.
-const ROUNDING: Duration = Duration::from_secs(1);
+const ROUNDING_MARGIN: Duration = Duration::from_secs(1);
 
 impl Attempt {
     /// Returns true if `latest_at` is the end of the latest run, and not its start.
@@ -34,7 +34,7 @@ impl Attempt {
             return None;
         }
         let timeout = self.run_info.timeout_seconds.or_else(|| assumed.map(whole_seconds))?;
-        self.idle_since().checked_add(timeout)?.checked_add(ROUNDING.as_secs())
+        self.idle_since().checked_add(timeout)?.checked_add(ROUNDING_MARGIN.as_secs())
     }
 
     /// Returns this record with the end of its run. The caller has to hold the lock of the record,
@@ -43,7 +43,7 @@ impl Attempt {
     /// A stored end is never changed. A run without one is assumed to have lasted until now, or
     /// until its [`deadline`](Self::deadline) if that is earlier. For example, with a timeout of 5
     /// minutes, a run that began at 12:00:00 is assumed to have ended at 12:02:00 if that is the
-    /// current time, but at 12:05:01 at the latest. The extra second is [`ROUNDING`].
+    /// current time, but at 12:05:01 at the latest. The extra second is [`ROUNDING_MARGIN`].
     pub(crate) fn with_end(self, assumed_timeout: Option<Duration>) -> Self {
         if self.has_end() {
             return self;
@@ -67,7 +67,7 @@ impl Attempt {
     /// may run again now.
     ///
     /// Suppose that a run ends at 12:00:00.9, and the delay is 60 seconds. The stored end is
-    /// 12:00:00, so a rerun at 12:01:00 would be early. With [`ROUNDING`], the rerun is due at
+    /// 12:00:00, so a rerun at 12:01:00 would be early. With [`ROUNDING_MARGIN`], the rerun is due at
     /// 12:01:01.
     pub(crate) fn until_rerun(&self, delay: Duration) -> Duration {
         // With a delay of zero, don't compare any times. An instance that has waited for a crashed
@@ -76,7 +76,7 @@ impl Attempt {
             return Duration::ZERO;
         }
         let due_at = Duration::from_secs(self.idle_since()).saturating_add(delay);
-        due_at.saturating_add(ROUNDING).saturating_sub(Duration::from_secs(unix_now()))
+        due_at.saturating_add(ROUNDING_MARGIN).saturating_sub(Duration::from_secs(unix_now()))
     }
 
     /// Returns true if the work has waited for longer than `patience` for somebody to finish it.

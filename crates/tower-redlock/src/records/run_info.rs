@@ -65,7 +65,7 @@ impl RunInfo {
             }
         }
         if let Some(input) = &self.input {
-            add(INPUT.as_str(), &input.digits);
+            add(INPUT_TRAILER.as_str(), &input.digits);
         }
         if let Some(end) = self.end {
             add("end", end.as_str().as_bytes());
@@ -108,7 +108,7 @@ pub(crate) fn whole_seconds(duration: Duration) -> u64 {
 }
 
 /// The name under which an [`InputHash`] is stored, also in the trailers of a completed record.
-const INPUT: HeaderName = HeaderName::from_static("input");
+const INPUT_TRAILER: HeaderName = HeaderName::from_static("input");
 
 /// The first 128 bits of the hash of a call's input.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -131,12 +131,12 @@ impl InputHash {
 
     /// Reads the hash from the trailers of a completed record.
     pub(crate) fn from_trailers(trailers: &HeaderMap) -> Option<Self> {
-        Self::parse(trailers.get(INPUT)?.as_bytes())
+        Self::parse(trailers.get(INPUT_TRAILER)?.as_bytes())
     }
 
     pub(crate) fn add_to_trailers(&self, trailers: &mut HeaderMap) {
         if let Ok(value) = HeaderValue::from_bytes(&self.digits) {
-            trailers.insert(INPUT, value);
+            trailers.insert(INPUT_TRAILER, value);
         }
     }
 }

@@ -67,17 +67,17 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 ///
 /// Without this limit, the process would run out of memory if a store kept accepting in-progress
 /// records but failed to save responses.
-static REPEATED: Semaphore = Semaphore::const_new(REPEATED_BYTES as usize);
+static RETRY_MEMORY: Semaphore = Semaphore::const_new(RETRY_MEMORY_BYTES as usize);
 
-const REPEATED_BYTES: u32 = 512 * 1024 * 1024;
+const RETRY_MEMORY_BYTES: u32 = 512 * 1024 * 1024;
 
 /// The approximate memory, in bytes, of the tasks and the lock that stay alive while a write is
 /// retried. Every write is charged this amount, even a removal.
 const WRITE_OVERHEAD: usize = 7 * 1024;
 
-/// The maximum number of [`REPEATED`] permits that one write takes. With this cap, 1,000 responses
+/// The maximum number of [`RETRY_MEMORY`] permits that one write takes. With this cap, 1,000 responses
 /// can be retried at the same time, however large they are.
-const MAX_WRITE_COST: u32 = REPEATED_BYTES / 1000;
+const MAX_WRITE_COST: u32 = RETRY_MEMORY_BYTES / 1000;
 
 /// A fencing token that no lock reaches, because tokens stay below 2^53.
 const ABOVE_ALL_TOKENS: FencingToken = FencingToken::new((1 << 53) - 1);
@@ -245,7 +245,7 @@ impl<W: Writer> RunningRecord<W> {
     /// reads the record back, to warn of a custom store that drops its `run_info`. A run that
     /// succeeds never pays for that read.
     pub(crate) async fn store_end(&self, ended: Attempt) -> Option<WriteResult> {
-        static DROPPED_FIELD: LazyLock<LastWarning> = LazyLock::new(LastWarning::default);
+        static DROPPED_FIELD_WARNING: LazyLock<LastWarning> = LazyLock::new(LastWarning::default);
         let Target { store, id, .. } = &self.target;
         let written = self.replace(ended).await;
         if written == Some(WriteResult::Stored)
@@ -254,7 +254,7 @@ impl<W: Writer> RunningRecord<W> {
             && !self.target.has_lost_lock()
         {
             warn_if_due!(
-                DROPPED_FIELD,
+                DROPPED_FIELD_WARNING,
                 %id,
                 "the store drops `Attempt::run_info`, so an interrupted call accepts any input, and \
                  the delay of an interrupted request never ends: let your `RecordStore` keep the \
@@ -322,7 +322,7 @@ impl Target {
     /// Tries to remove the [`Attempt`] after [`EARLY_ABORT_DELAY`], while the write that stores it
     /// is still unanswered. The store may have applied that write, and only the reply may be lost.
     ///
-    /// The removal is tried only once, because retrying would take permits of [`REPEATED`], which
+    /// The removal is tried only once, because retrying would take permits of [`RETRY_MEMORY`], which
     /// are needed for saving results.
     async fn remove_early(&self) {
         if self.token.is_some() && !self.is_rerun {
@@ -365,7 +365,7 @@ impl Target {
         }
     }
 
-    /// Sends the write. If it fails, `may_repeat` is true and [`REPEATED`] has enough permits,
+    /// Sends the write. If it fails, `may_repeat` is true and [`RETRY_MEMORY`] has enough permits,
     /// retries it with exponential backoff for up to [`LATE_WAIT`].
     async fn write_with_retries(
         &self,
@@ -383,7 +383,7 @@ impl Target {
                 Err(error) => error,
             };
             if may_repeat && repeated.is_none() {
-                repeated = REPEATED.try_acquire_many(cost(&write)).ok();
+                repeated = RETRY_MEMORY.try_acquire_many(cost(&write)).ok();
                 if repeated.is_some()
                     && let LastWrite::Save(record) = write
                 {
@@ -432,7 +432,7 @@ impl Target {
     }
 }
 
-/// Returns how many permits of [`REPEATED`] a write needs.
+/// Returns how many permits of [`RETRY_MEMORY`] a write needs.
 fn cost(write: &LastWrite) -> u32 {
     let bytes = match write {
         LastWrite::Save(record) => WRITE_OVERHEAD + record.content_size(),

@@ -43,7 +43,7 @@ impl LastMark {
             // A mark that has reached a lock layer was really returned, so a middleware must have
             // replaced that response. If only the handler has seen the mark, the handler itself may
             // have chosen to return this other error.
-            Answer::Failure | Answer::Refusal | Answer::RefusedLock => {
+            Answer::Failure | Answer::Declined | Answer::RefusedLock => {
                 self.marked_by == MarkedBy::LockLayer
             }
         }

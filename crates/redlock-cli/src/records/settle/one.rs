@@ -83,7 +83,7 @@ impl Settle {
         // the lock, each later command would have to assume a later time.
         let lacks_end = is_call(attempt.fingerprint) && !attempt.has_end();
         if lacks_end || attempt.latest_at.is_none() {
-            return Ok(self.if_value_for_request(id, &attempt));
+            return Ok(self.refusal_of_value_for_request(id, &attempt));
         }
         Ok(self.refusal(id, &attempt))
     }
@@ -125,10 +125,11 @@ impl Settle {
     }
 
     fn refusal(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
-        self.if_value_for_request(id, attempt).or_else(|| self.if_recent(id, attempt))
+        self.refusal_of_value_for_request(id, attempt)
+            .or_else(|| self.refusal_if_recent(id, attempt))
     }
 
-    fn if_value_for_request(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
+    fn refusal_of_value_for_request(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
         if self.value.is_none() || is_call(attempt.fingerprint) {
             return None;
         }
@@ -139,7 +140,7 @@ impl Settle {
         Some(Outcome::unchanged(NO_REQUEST, ("request", text)))
     }
 
-    fn if_recent(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
+    fn refusal_if_recent(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
         let min_age = self.min_age(attempt.rerun_delay())?;
         let idle = attempt.idle_for();
         // Subtract a margin from the age. One second is needed because times are stored in whole

@@ -327,7 +327,7 @@ impl<'r> Job<'r> {
         // Only a machine that has won the lock gives the key a TTL above `max_ttl`, when it stores
         // its `min_hold`. So if even one server shows such a TTL, there is no doubt that another
         // machine has the job.
-        if context.config.is_long_hold(split.longest_lock) {
+        if context.config.min_hold_exceeds_max_ttl(split.longest_lock) {
             return None;
         }
         let mut doubt = self.doubt.take().unwrap_or_else(|| {

@@ -11,7 +11,7 @@ use crate::BoxError;
 /// The message for a server without an append-only file. It points to the steps in the manual
 /// instead of naming `appendonly yes`, because a server that is simply restarted with that setting
 /// loses its data.
-pub(super) const NO_FILE: &str = "the Redis of `RedisRecords` reports no append-only file, so a \
+pub(super) const NO_APPEND_ONLY_FILE: &str = "the Redis of `RedisRecords` reports no append-only file, so a \
     crash may lose records, and their requests would be handled again: turn the file on only by \
     the steps in docs/operate/servers.md#persistence";
 
@@ -126,7 +126,8 @@ impl Failure {
     }
 
     pub(super) fn no_file() -> Self {
-        let message = format!("{NO_FILE}, or accept that risk with `Persistence::NotRequired`");
+        let message =
+            format!("{NO_APPEND_ONLY_FILE}, or accept that risk with `Persistence::NotRequired`");
         Self::new(Kind::NoFile, message)
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::{Failure, Kind, NO_FILE};
+use super::error::{Failure, Kind, NO_APPEND_ONLY_FILE};
 use super::persistence::Persistence;
 
 /// The prefixes of the lines of `INFO` that `records.lua` checks.
@@ -72,7 +72,7 @@ impl Info {
             tracing::warn!("{UNKNOWN_POLICY}");
         }
         if persistence == Persistence::Required && self.field("aof_enabled").is_none() {
-            tracing::warn!("{NO_FILE}");
+            tracing::warn!("{NO_APPEND_ONLY_FILE}");
         }
     }
 
@@ -89,7 +89,7 @@ impl Info {
             problems.push(("unchecked records", UNKNOWN_POLICY.into()));
         }
         if self.field("aof_enabled") != Some("1") {
-            problems.push(("records without an append-only file", NO_FILE.into()));
+            problems.push(("records without an append-only file", NO_APPEND_ONLY_FILE.into()));
         }
         problems
     }

@@ -34,7 +34,7 @@ const END_OF_TOKEN: u64 = 128;
 /// The bit that marks a cursor of `scan` as a page number. On a server with eviction-proof copies
 /// of locks, `scan` first reads the copies page by page from the server record, and then continues
 /// with the cursors of `SCAN`.
-const PAGE_CURSOR: u64 = 1 << 63;
+const PAGE_CURSOR_BIT: u64 = 1 << 63;
 const FIELDS_OF_PAGE: u16 = 1_024;
 const PAGES: u16 = 64;
 
@@ -92,7 +92,7 @@ impl KeyReader {
         pattern: &[u8],
         cursor: u64,
     ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
-        let page = (cursor == 0 || cursor >= PAGE_CURSOR).then_some(cursor as u16);
+        let page = (cursor == 0 || cursor >= PAGE_CURSOR_BIT).then_some(cursor as u16);
         let cursor = match (self.record_with_copies.clone(), page) {
             (Some(record), Some(page @ ..PAGES)) => {
                 return self.scan_page(&record, pattern, page).await;
@@ -222,7 +222,7 @@ impl KeyReader {
             .await?;
         let names = found.into_iter().map(|copy| copy.key);
         let names = names.filter(|name| pattern::matches(pattern, name));
-        Ok((PAGE_CURSOR + u64::from(page) + 1, names.collect()))
+        Ok((PAGE_CURSOR_BIT + u64::from(page) + 1, names.collect()))
     }
 
     /// Returns the eviction-proof copies of the locks with these names. Several locks can share a
