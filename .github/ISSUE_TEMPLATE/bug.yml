@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.5.0
+      placeholder: tower-redlock 0.6.0
     validations:
       required: true
 
@@ -21,7 +21,7 @@ body:
     attributes:
       label: Server and version
       description: Name the provider if the servers are hosted. Write "in memory" for `Redlock::in_memory()`.
-      placeholder: Valkey 9.1, self-hosted
+      placeholder: Valkey 9.2, self-hosted
     validations:
       required: true
 

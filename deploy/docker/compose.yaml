@@ -11,7 +11,7 @@ name: locks
 
 services:
   locks-1:
-    image: &image valkey/valkey:9.1
+    image: &image valkey/valkey:9.2
     command: &command [valkey-server, /etc/redis/redis.conf]
     working_dir: &data /var/lib/redis # `dir` in redis.conf. The image gives this folder to its user `valkey`.
     restart: unless-stopped

@@ -49,7 +49,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999 }
       containers:
         - name: server
-          image: valkey/valkey:9.1
+          image: valkey/valkey:9.2
           command: [valkey-server, /etc/redis/redis.conf]
           ports: [{ name: redis, containerPort: 6379 }]
           resources:

@@ -46,3 +46,6 @@ mod recipes {}
 
 #[doc = include_str!("../../docs/operate/shutdown.md")]
 mod shutdown {}
+
+#[doc = include_str!("../../CHANGELOG.md")]
+mod changelog {}
