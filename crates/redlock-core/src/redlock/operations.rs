@@ -118,7 +118,84 @@ impl Redlock {
     /// If the future is dropped, some servers may already reject processes that know only the
     /// previous groups. Processes that have the `previous` setting are not affected. Call this
     /// method again to finish the resharding.
-    #[doc = manual_links!("docs/operate/resharding.md")]
+    ///
+    /// # If something goes wrong
+    ///
+    /// The steps below are those of [`docs/operate/resharding.md`]. The *transitional settings*
+    /// have both the new groups and `previous`, and `redlock finish-resharding` is the command that
+    /// calls this method.
+    ///
+    /// ## You announced the wrong settings
+    ///
+    /// Suppose that you mistyped one address in step 2. The servers that you did reach have stored
+    /// the list with that mistake, so they reject the corrected list with the error `RESHARDING`.
+    ///
+    /// Stop any process that runs with the mistaken settings. Then repeat step 2 with the corrected
+    /// list and the next epoch, such as `REDLOCK_EPOCH=2`, and use that epoch in all later steps.
+    ///
+    /// ## The old server restarts or fails over
+    ///
+    /// If this happens before step 4, the old server may no longer know whether you have run
+    /// step 4. To be safe, it may then accept only the transitional settings, so that processes
+    /// with the old settings get no locks. Complete the deployment of step 3. Work that is running
+    /// during the restart can lose its locks.
+    ///
+    /// ## New servers restart before step 4
+    ///
+    /// If one of three new servers restarts, you need to do nothing, because it learns of the
+    /// resharding from the other two.
+    ///
+    /// If most of the new servers restart, even from snapshots, they may have forgotten your
+    /// announcement. They could then accept a process with the new settings while old processes are
+    /// still running. Repeat the two commands of step 2, with the same settings.
+    ///
+    /// A new server that is alone in its group, such as `us-1` in the example above, is the whole
+    /// majority of that group. So repeat step 2 whenever it restarts. Running work can lose its
+    /// locks in that restart.
+    ///
+    /// ## Step 4 fails
+    ///
+    /// `redlock finish-resharding` needs every old and new server, and fails if one of them is
+    /// down. To complete the step:
+    ///
+    /// 1. Repair the server. If it is gone for good, start an empty server at the same address.
+    /// 2. Run `redlock doctor --wait` with the transitional settings.
+    /// 3. Run `redlock finish-resharding` again.
+    ///
+    /// Don't simply go back to the old settings after a failure. The command changes one server
+    /// after another, so some servers may already reject those settings. Go back only if
+    /// `redlock doctor` with the old settings says `keys can be locked`. That is the case, for
+    /// example, if the server was already down before your first try, because the command then
+    /// fails before it changes anything.
+    ///
+    /// ## A group loses its data and then rejects the new settings
+    ///
+    /// Suppose that you have run step 4, and that two of three new servers restart without their
+    /// data while some processes still have the transitional settings. These processes tell the two
+    /// servers that a resharding is under way, but the servers no longer know that step 4 is done.
+    /// So they may reject processes with the new settings. This can happen whenever a majority of a
+    /// group loses its data between steps 2 and 5.
+    ///
+    /// Run `redlock finish-resharding` again, with the transitional settings. If the servers stay
+    /// in quarantine, first start a process that has the transitional settings, such as
+    /// `redlock doctor --wait`, because only such a process can end this quarantine.
+    ///
+    /// ## You want to go back
+    ///
+    /// Before step 4, the old server still accepts the old settings, so deploy them again
+    /// unchanged.
+    ///
+    /// The exception is an old server that has restarted or failed over since step 2, because it
+    /// may now reject the old settings. In that case, restart all processes with a new epoch, as in
+    /// [`docs/operate/servers.md#changing-the-list-of-servers-with-a-new-epoch`]. Give them the old
+    /// settings, and an epoch above every epoch that you have used, such as 2.
+    ///
+    /// After step 4, the servers reject the old settings. Complete step 5, and then move the locks
+    /// back with a second resharding.
+    #[doc = manual_links!(
+        "docs/operate/resharding.md",
+        "docs/operate/servers.md#changing-the-list-of-servers-with-a-new-epoch",
+    )]
     pub async fn finish_resharding(&self) -> Result<(), LockError> {
         cooperate().await;
         let context = &self.context;

@@ -2,11 +2,11 @@
 
 use redlock_tests::{HANG, RedisServer, eventually};
 
-const GUIDE: &str = include_str!("../../../../docs/operate/servers.md");
+const GUIDE: &str = include_str!("../../../../deploy/README.md");
 
 const KEYS: usize = 200;
 
-/// The code blocks under "Persistence".
+/// The code blocks under "Turning on the append-only file".
 struct Steps {
     command: String,
     awaited_info: String,
@@ -15,7 +15,7 @@ struct Steps {
 
 impl Steps {
     fn as_printed() -> Self {
-        let (_, rest) = GUIDE.split_once("\n## Persistence\n").unwrap();
+        let (_, rest) = GUIDE.split_once("\n## Turning on the append-only file\n").unwrap();
         let (section, _) = rest.split_once("\n#").unwrap();
         let blocks: Vec<_> = section.split("```text\n").skip(1).map(code_of).collect();
         let [command, awaited_info, setting] = blocks.try_into().unwrap();

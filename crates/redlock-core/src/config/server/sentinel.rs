@@ -46,7 +46,43 @@ impl Server {
     /// ones, but a failover replaces this server with a replica, which is not independent of its
     /// primary. If the group has further servers, [`build`](crate::config::ConfigBuilder::build)
     /// returns an error.
-    #[doc = manual_links!("docs/operate/failovers.md#sentinel")]
+    ///
+    /// # Host names and TLS
+    ///
+    /// By default, Sentinels identify the primary by its IP address. With TLS, the certificate of
+    /// each Redis server therefore has to contain that server's IP address.
+    ///
+    /// If your certificates contain only host names, set `resolve-hostnames yes` and
+    /// `announce-hostnames yes` on the Sentinels. On each Redis server, also set
+    /// `replica-announce-ip` to that server's own host name. Otherwise the Sentinels name the
+    /// promoted replica by its IP address, and TLS connections fail after the first failover.
+    ///
+    /// Prefer IP addresses if you can, because with `resolve-hostnames yes`, each lost DNS query
+    /// blocks a Sentinel for 5 seconds. While most Sentinels are blocked, no majority confirms the
+    /// primary. New locks are then rejected, and held locks can be lost.
+    ///
+    /// To go back to IP addresses, change one Sentinel at a time:
+    ///
+    /// 1. Stop the Sentinel, and undo the settings above.
+    /// 2. Delete the lines `known-replica` and `known-sentinel` from its configuration file.
+    /// 3. Give `sentinel monitor` an IP address, and make sure that `sentinel announce-ip` is not a
+    ///    host name. Then start the Sentinel again.
+    ///
+    /// # Moving a running service to Sentinel
+    ///
+    /// If your service connects to the primary directly, a Sentinel URL counts as another list of
+    /// servers. Follow [`docs/operate/servers.md#changing-the-list-of-servers-with-a-new-epoch`],
+    /// and keep your key prefix. Prevent failovers until all processes with the old URL have
+    /// stopped.
+    ///
+    /// **Carry the database number over to the new URL.** It follows the name of the primary, so
+    /// `redis://host/3` becomes `redis+sentinel://s1,s2,s3/mymaster/3`. If you leave it out, the
+    /// processes use database 0, where they see neither the locks that are held nor your
+    /// idempotency records.
+    #[doc = manual_links!(
+        "docs/operate/failovers.md#sentinel",
+        "docs/operate/servers.md#changing-the-list-of-servers-with-a-new-epoch",
+    )]
     #[must_use]
     pub fn sentinel(
         primary: impl Into<String>,
