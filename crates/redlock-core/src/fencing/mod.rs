@@ -106,6 +106,10 @@ pub const FENCED_HSET: &str = include_str!("hset.lua");
 /// data at once, the order depends on the servers' clocks, and
 /// [`Lease::fence_basis`](crate::Lease::fence_basis) returns [`FenceBasis::Clock`].
 ///
+/// `Clock` is reported only for the first lock that uses a restarted fencing counter. Several keys
+/// share each counter, so the first lock on another key can depend on the clocks without reporting
+/// it.
+///
 /// Tokens of different keys can't be compared, and there are gaps between the tokens of one key. A
 /// token is below 2^53, so that JSON, a `BIGINT` and a Redis script represent it exactly.
 ///

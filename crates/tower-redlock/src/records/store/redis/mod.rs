@@ -151,12 +151,11 @@ const MAX_LOOKUPS: usize = 512;
 /// `redlock-label: TEXT\r\n`. The text has at most 127 bytes of UTF-8, and its control characters
 /// are escaped. The label of a request consists of its method and its route pattern, and with
 /// `log_requests` also of its caller and its path. The label of a call of `Once` consists of the
-/// name and the key. Labels need no migration: version 0.4.0 ignores a label, and erases it when it
-/// writes the in-progress record.
+/// name and the key. An in-progress record that version 0.4.0 wrote has no label.
 ///
 /// ## Records of `Once`
 ///
-/// A [`Once`](crate::Once) uses the same keys and fields, so its records need no migration either.
+/// A [`Once`](crate::Once) uses the same keys and fields, so its records need no migration.
 /// Their id is a hash of the tag `once`, the name and the key. Their `fingerprint` is one of two
 /// constants of 32 ASCII characters, by which a recovery task recognizes and skips them:
 ///
