@@ -11,12 +11,13 @@ use super::{PREFIX, Shop};
 use crate::{Ended, ended};
 
 const GUIDE: &str = include_str!("../../../../../docs/operate/reconciling.md");
+const README: &str = include_str!("../../../README.md");
 
 const UUID: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 
-/// Returns the guide's block of shell commands that contains this text.
+/// Returns the block of shell commands in the guide or the README that contains this text.
 pub(super) fn printed(text: &str) -> &'static str {
-    let blocks = GUIDE.split("```sh\n").skip(1);
+    let blocks = [GUIDE, README].into_iter().flat_map(|page| page.split("```sh\n").skip(1));
     let mut commands = blocks.map(|block| block.split_once("```").unwrap().0);
     commands.find(|commands| commands.contains(text)).expect("the commands in the guide")
 }
