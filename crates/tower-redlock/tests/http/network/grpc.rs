@@ -221,7 +221,7 @@ async fn a_lost_lock_has_the_status_that_the_table_of_the_documentation_names() 
     assert_eq!(lost.code(), Code::Aborted);
     assert_eq!(pushback(&lost), Some(-1));
 
-    let table = include_str!("../../../../../docs/integrate/grpc.md");
+    let table = include_str!("../../../src/rejection/mod.rs");
     let row = table.lines().find(|row| row.contains("`lock-lost`")).unwrap();
-    assert!(row.starts_with("| 500") && row.ends_with("| `ABORTED` |"), "{row}");
+    assert!(row.starts_with("/// | 500") && row.ends_with("| `ABORTED` |"), "{row}");
 }
