@@ -134,8 +134,7 @@ impl Election {
     ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has
     /// spawned keep running after the end of a term, unless they check the `Term` themselves. Work
-    /// on a blocking thread needs its own lock. See [`docs/once/leader-election.md#blocking-work`]
-    /// for an example.
+    /// on a blocking thread needs its own lock, as the next section shows.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -148,6 +147,49 @@ impl Election {
     /// assert_eq!(sent.await?, 3);
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Blocking work
+    ///
+    /// Dropping a future doesn't cancel a `spawn_blocking` that the future has started, so the
+    /// thread of a former leader can still be working when the next term begins. To prevent that,
+    /// give the blocking work a lock of its own, and move the guard of that lock into the work.
+    /// This second lock is renewed for as long as the thread has the guard, even after
+    /// `Redlock::shutdown`, up to the `max_hold` that you set. The next leader waits for it before
+    /// it starts a batch:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use redlock_core::{Guard, Redlock};
+    /// use tokio::time::timeout;
+    ///
+    /// type BoxError = Box<dyn std::error::Error + Send + Sync>;
+    ///
+    /// async fn lead_blocking(redlock: &Redlock) -> Result<(), BoxError> {
+    ///     let limit = Duration::from_secs(600); // more than your slowest batch needs
+    ///     loop {
+    ///         let lock = redlock.lock("mailer:batch").wait(Duration::MAX);
+    ///         let guard = lock.max_hold(limit).await?;
+    ///         guard.keep_on_close(); // the work may outlive the guard
+    ///         let batch = tokio::task::spawn_blocking(move || send_batch(&guard));
+    ///         timeout(limit, batch).await???; // fails if the batch hangs, panics or returns an error
+    ///     }
+    /// }
+    ///
+    /// fn send_batch(guard: &Guard) -> Result<(), BoxError> {
+    ///     guard.ensure(Duration::from_secs(2))?; // before each mail
+    ///     println!("a mail with {:?}", guard.fencing_token());
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// To use this function, make two changes in the `run_mailer` of
+    /// [`docs/once/leader-election.md#run-a-loop-in-one-process`]. Replace `lead(&term)` with
+    /// `lead_blocking(redlock)`. Then add `let redlock = &redlock;` as the first line of
+    /// `run_mailer`, so that the `async move` block captures only a reference.
+    ///
+    /// A clone of the `Term` is no substitute for the second lock, because the leader's lock ends
+    /// with the term even if a clone still exists.
     ///
     /// # Errors
     ///
@@ -162,10 +204,7 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the future drops `work` and releases the lock in the background.
-    #[doc = manual_links!(
-        "docs/once/leader-election.md#run-a-loop-in-one-process",
-        "docs/once/leader-election.md#blocking-work",
-    )]
+    #[doc = manual_links!("docs/once/leader-election.md#run-a-loop-in-one-process")]
     pub async fn run<F, T>(self, mut work: impl FnMut(Term) -> F) -> Result<T, LockError>
     where
         F: Future<Output = T>,

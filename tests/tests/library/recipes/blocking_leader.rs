@@ -1,4 +1,4 @@
-//! The recipe of `docs/once/leader-election.md#blocking-work`.
+//! The recipe of "Blocking work" in the API docs of `Election::run`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -65,7 +65,7 @@ async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_it
 }
 
 #[test]
-fn the_guide_prints_the_tested_recipe() {
-    let guide = include_str!("../../../../docs/once/leader-election.md");
-    assert_printed(guide, include_str!("blocking_leader.rs"));
+fn the_api_docs_print_the_tested_recipe() {
+    let docs = include_str!("../../../../crates/redlock-core/src/election/mod.rs");
+    assert_printed(docs, include_str!("blocking_leader.rs"));
 }

@@ -1,4 +1,4 @@
-//! The recipe of `docs/locks/middleware.md#a-failed-begin`, for a middleware that can't begin its
+//! The recipe of the API docs of `PendingRecord::discard`, for a middleware that can't begin its
 //! transaction.
 
 use axum::middleware::{Next, from_fn};
@@ -60,11 +60,9 @@ fn failing(step: &str) -> Builder {
 }
 
 #[test]
-fn the_guide_has_the_failed_begin_that_is_tested() {
-    assert_printed(
-        include_str!("../../../../../docs/locks/middleware.md"),
-        include_str!("failed_begin.rs"),
-    );
+fn the_api_docs_have_the_failed_begin_that_is_tested() {
+    let docs = include_str!("../../../src/idempotency/pending.rs");
+    assert_printed(docs, include_str!("failed_begin.rs"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +108,7 @@ async fn a_failed_begin_keeps_the_attempt_of_an_interrupted_request() {
     assert_eq!(store.unfinished(9).await.unwrap().len(), 1);
 }
 
-/// The guide warns of this.
+/// The API docs warn of this.
 #[tokio::test(start_paused = true)]
 async fn the_retry_after_a_failed_commit_repeats_the_work_only_if_the_error_was_discarded() {
     for (step, runs) in [("commit", 1), ("commit, with discard", 2)] {

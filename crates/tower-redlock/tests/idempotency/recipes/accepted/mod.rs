@@ -1,4 +1,4 @@
-//! The recipe of `docs/once/unknown-outcomes.md#answering-slow-payments-with-202-accepted`.
+//! The recipe of "Answering slow payments with 202 Accepted" in the API docs of `Recovery`.
 
 use std::time::Duration;
 
@@ -46,10 +46,10 @@ async fn status(Path(reference): Path<String>) -> Result<String, StatusCode> {
 // The recipe ends.
 
 #[test]
-fn the_guide_has_the_202_that_is_tested() {
-    let guide = include_str!("../../../../../../docs/once/unknown-outcomes.md");
-    assert_printed(guide, include_str!("handler.rs"));
-    assert_printed(guide, include_str!("mod.rs"));
+fn the_api_docs_have_the_202_that_is_tested() {
+    let docs = include_str!("../../../../src/idempotency/recovery.rs");
+    assert_printed(docs, include_str!("handler.rs"));
+    assert_printed(docs, include_str!("mod.rs"));
 }
 
 fn app<T: RecordStore + Clone>(store: &T) -> Router {

@@ -1,4 +1,5 @@
-//! The recipe of `docs/locks/keys.md#lock-then-load`, on PostgreSQL and a real lock server.
+//! The recipe of "Lock, then load" in the API docs of `Locked`, on PostgreSQL and a real lock
+//! server.
 
 use axum::{Router, routing::post};
 use futures_util::future::join_all;
@@ -24,11 +25,8 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 }
 
 #[test]
-fn the_guide_has_the_account_that_is_tested() {
-    assert_printed(
-        include_str!("../../../../../../docs/locks/keys.md"),
-        include_str!("printed.rs"),
-    );
+fn the_api_docs_have_the_account_that_is_tested() {
+    assert_printed(include_str!("../../../../src/axum/locked.rs"), include_str!("printed.rs"));
 }
 
 #[tokio::test]
