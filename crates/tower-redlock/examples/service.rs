@@ -35,7 +35,8 @@ struct User(String);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt().log_internal_errors(false).init(); // the log says why locks fail
+    // The log says why locks fail.
+    tracing_subscriber::fmt().log_internal_errors(false).init();
     // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
     let account = key::path_params(|id: u64| format!("account:{id}"));

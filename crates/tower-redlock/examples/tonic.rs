@@ -45,7 +45,8 @@ use self::proto::{Order, OrderId, OrderStream, Orders, OrdersServer, Receipt};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
-    tracing_subscriber::fmt().log_internal_errors(false).init(); // the log says why locks fail
+    // The log says why locks fail.
+    tracing_subscriber::fmt().log_internal_errors(false).init();
     // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
     // In production: a store that all instances share, and that outlasts a restart.

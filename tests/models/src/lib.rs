@@ -1,7 +1,7 @@
 //! Models of the algorithm that are small enough to search all their states.
 //!
 //! [`cases`] lists the searches, and the [mistakes](mutant) that they must detect.
-//! `docs/reference/verification.md#models` explains the results and their limits.
+//! `tests/README.md#models` explains the results and their limits.
 //!
 //! - [`lease`] checks that no two clients hold a lock on three servers. Clocks run at different
 //!   rates, attempts are abandoned and repeated, releases arrive late, and leases are extended.

@@ -2,7 +2,7 @@
 //!
 //! Searches small models of the algorithm for all reachable states. A correct model must have no
 //! bad state, and every deliberate mistake must lead to one. `--mutant M4` prints the steps to it.
-//! `docs/reference/verification.md#models` describes the models and their limits.
+//! `tests/README.md#models` describes the models and their limits.
 //!
 //! Exits with 1 if a correct model is violated or a mistake is not detected.
 

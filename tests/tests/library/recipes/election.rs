@@ -27,7 +27,8 @@ async fn lead(term: &Term) -> Result<(), BoxError> {
 #[rustfmt::skip]
 // The recipe begins.
 async fn run_mailer(redlock: Redlock) {
-    let election = redlock.election("mailer"); // `.ttl(…)` sets how soon a dead leader is replaced
+    // `.ttl(…)` sets how soon a dead leader is replaced.
+    let election = redlock.election("mailer");
     let candidate = election.run(|term| async move {
         match AssertUnwindSafe(lead(&term)).catch_unwind().await {
             Ok(Ok(())) => {}

@@ -36,7 +36,8 @@ fn only_successes(redlock: &Redlock, records: RedisRecords) -> IdempotencyLayer 
     // The recipe begins.
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|caller: &Caller| caller.0.clone()))
-        .record_if(|response| response.status.as_u16() < 400) // a redirect can follow work too
+        // A redirect can follow work too.
+        .record_if(|response| response.status.as_u16() < 400)
         .safe_to_repeat(); // never on a route that charges
     // The recipe ends.
     once

@@ -46,7 +46,8 @@ fn router<T: 'static>(
 ) -> Result<Router, LockError> {
     // The recipe begins.
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(key::extension(|user: &UserId| user.0.to_string())) // users share no responses
+        // Users share no responses.
+        .caller(key::extension(|user: &UserId| user.0.to_string()))
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
 
     // The last layer runs first, so only a signed-in user reaches a stored response.

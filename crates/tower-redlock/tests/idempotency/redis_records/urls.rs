@@ -290,7 +290,7 @@ async fn a_database_in_a_parameter_is_refused_with_the_way_to_find_the_records()
     ] {
         let error = refusal_of(&format!("{tcp}{end}")).await;
 
-        assert!(error.contains("#if-the-url-has-a-db-parameter"), "{end}: {error}");
+        assert!(error.contains("the API docs of `RedisRecords::connect`"), "{end}: {error}");
     }
 }
 

@@ -262,6 +262,35 @@ impl RedisRecords {
     /// The URL has the same form as that of a [lock server](redlock_core::config::Server), such as
     /// `rediss://user:password@host:6379/0`. It may also name Sentinels or a cluster.
     ///
+    /// # If the URL has a `db` parameter
+    ///
+    /// This function rejects a URL such as `redis://host?db=3`, with an error that begins with
+    /// ``the URL of `RedisRecords` has the parameter `db` ``. Only the URL of Sentinels or of a
+    /// Unix socket may name the database in that way.
+    ///
+    /// If your service has never stored a record, simply write `redis://host/3`. **Otherwise, find
+    /// out which database has the records before you change the URL.** Some Redis clients obey
+    /// `db`, while others ignore it and use the database in the path, or database 0 if there is no
+    /// path. If you pick the wrong database, retries of earlier payments are charged again.
+    ///
+    /// 1. Run this command twice, with the database from `db` and with the database from the path.
+    ///    In the example, `DATABASE` is first 3 and then 0. Add the options for your port, password
+    ///    and TLS.
+    ///
+    ///    ```text
+    ///    redis-cli -h HOST -n DATABASE --scan --pattern '*{redlock}:records:expiry'
+    ///    ```
+    ///
+    /// 2. Look for the key that begins with your key prefix, such as
+    ///    `locks:{redlock}:records:expiry`. The database that has this key has your records.
+    /// 3. If both databases have the key, your service has used both at different times. While the
+    ///    deployed version is serving requests, run `ZCARD` on the key a few times in each
+    ///    database. The database in which the count changes is the one in use. You will lose the
+    ///    records in the other database, so before you go on, wait until no client retries those
+    ///    older requests.
+    /// 4. Remove `db` from the URL, and put the database that has the records into the path, as in
+    ///    `redis://host/3` or `redis://host/0`.
+    ///
     /// # Errors
     ///
     /// - The URL is invalid or not supported. See [`docs/operate/records-in-redis.md#the-url`] for

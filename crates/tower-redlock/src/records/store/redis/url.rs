@@ -14,7 +14,7 @@ use crate::store_call::{STORE_WAIT, no_answer};
 
 const DATABASE_FIX: &str = "the URL of `RedisRecords` has the parameter `db`, but only its path \
     may name the database, as in redis://host/3: if the service has records, first find their \
-    database by the steps in docs/operate/records-in-redis.md#if-the-url-has-a-db-parameter, \
+    database by the steps in the API docs of `RedisRecords::connect`, \
     because it may not be that of `db`";
 
 /// Connects to the server, and checks its settings.

@@ -183,6 +183,17 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   statements wait up to three seconds for its result. To finish the probe before the first
 ///   request, await [`create_table`](Self::create_table) or
 ///   [`loses_prepared_statements`](Self::loses_prepared_statements) at startup.
+///
+/// AWS Lambda and Cloud Run can freeze a process between two requests. If the process is frozen
+/// while the store has a transaction open, that transaction occupies one of the pooler's
+/// connections to PostgreSQL. Two kinds of transactions can outlast a request:
+///
+/// - The store tests the pooler at its first statement, with a few transactions. The first request
+///   can end before that test if a round trip to the database takes more than about 85 ms. So await
+///   `SqlRecords::create_table` at startup, which waits for the test.
+/// - If SQLx's statement cache is off, or the pooler loses prepared statements, the store runs each
+///   statement in a transaction, even in the background. So leave the cache on, and use a pooler
+///   that keeps prepared statements.
 #[doc = redlock_core::manual_links!("docs/operate/reconciling.md")]
 #[derive(Clone, Debug)]
 pub struct SqlRecords {

@@ -34,9 +34,12 @@ fn app(state: AppState, redlock: &Redlock, records: SqlRecords) -> Result<Router
         .on_rejection(api_error)
         .finish_within(Duration::from_secs(60))?; // cancel a handler that hangs
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(key::extension(|caller: &Caller| caller.0.clone())) // users share no responses
-        .wait(Duration::from_secs(15)) // a retry waits for the first request to finish
-        .log_requests(true) // paths and callers are logged, so they must hold no secret
+        // Users share no responses.
+        .caller(key::extension(|caller: &Caller| caller.0.clone()))
+        // A retry waits for the first request to finish.
+        .wait(Duration::from_secs(15))
+        // Paths and callers are logged, so they must hold no secret.
+        .log_requests(true)
         .on_rejection(api_error)
         .keep_for(Duration::MAX); // never forget a withdrawal
 
@@ -86,7 +89,8 @@ async fn transfer(
     user: AuthUser,
     body: Locked<Json<Transfer>>,
 ) -> Result<Json<Receipt>, ApiError> {
-    let Json(transfer) = body.into_inner(); // both accounts stay locked until the response is ready
+    // Both accounts stay locked until the response is ready.
+    let Json(transfer) = body.into_inner();
     let receipt = state.transfer(&user, &transfer).await?;
     Ok(Json(receipt))
 }
@@ -162,7 +166,8 @@ pub(super) async fn run(server: &str, database_url: String) -> Result<(), Box<dy
     let state = AppState { pool: pool.clone() };
     // The recipe begins.
     let redlock = Redlock::new(Config::from_env()?.build()?);
-    let records = SqlRecords::connect(&database_url).await?; // the same database for all instances
+    // The same database for all instances.
+    let records = SqlRecords::connect(&database_url).await?;
     records.create_table().await?;
     let app = app(state, &redlock, records)?;
     // The recipe ends.

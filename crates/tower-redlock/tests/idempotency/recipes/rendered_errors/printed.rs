@@ -20,7 +20,8 @@ async fn render_errors(mut response: Response) -> Response {
 fn printed(lock: RedlockLayer, once: IdempotencyLayer) -> Router {
     // The recipe begins.
     let payments = post(pay)
-        .route_layer(map_response(render_errors)) // renders the handler's errors before they are stored
+        // Renders the handler's errors before they are stored.
+        .route_layer(map_response(render_errors))
         .route_layer(lock)
         .route_layer(once);
     let app = Router::new()

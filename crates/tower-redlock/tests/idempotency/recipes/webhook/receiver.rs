@@ -79,7 +79,8 @@ async fn check_signature(request: Request, next: Next) -> Result<Response, Statu
         }
         Err(_) => {
             tracing::debug!("the body of a webhook did not arrive in time");
-            return Err(StatusCode::SERVICE_UNAVAILABLE); // so that the sender tries again
+            // So that the sender tries again.
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
     };
     if !is_signed(&parts.headers, &body) {
