@@ -10,7 +10,7 @@ use tower_redlock::idempotency::PendingRecord;
 use crate::app::App;
 use crate::extract::{IdempotencyKey, JsonObject, Name, check_amount};
 use crate::problem::{Problem, Result};
-use crate::provider::Faults;
+use crate::provider::DemoHeaders;
 use crate::store::{NewPayment, Payment, in_time};
 
 /// Charges an account once per idempotency key. The layer holds the lock of that key, so no other
@@ -21,7 +21,7 @@ pub(crate) async fn pay(
     IdempotencyKey { tenant, key }: IdempotencyKey,
     record: PendingRecord,
     scope: LockScope,
-    faults: Faults,
+    demo: DemoHeaders,
     JsonObject(new): JsonObject<NewPayment>,
 ) -> Result<Response> {
     check_amount(new.amount_cents)?;
@@ -31,7 +31,7 @@ pub(crate) async fn pay(
     let work = async {
         // The payment is saved before the charge, so that it is found after a crash.
         match in_time(app.store.begin(record.id(), &new)).await {
-            Ok(payment) => charge(&app, &record, payment, faults).await,
+            Ok(payment) => charge(&app, &record, payment, demo).await,
             Err(refused) if refused.status.is_client_error() => Ok(refused.into_response()),
             Err(failure) => Err(failure),
         }
@@ -48,14 +48,14 @@ pub(crate) async fn charge(
     App { store, provider, .. }: &App,
     record: &PendingRecord,
     mut payment: Payment,
-    faults: Faults,
+    demo: DemoHeaders,
 ) -> Result<Response> {
     // ANCHOR: charge
     // An interrupted attempt may have charged the account. If it was declined, this
     // demo charges again, and relies on a provider that never forgets a payment id.
     // Real providers forget, so in your own service, treat a decline as final.
     let was_charged = record.is_rerun() && provider.has_charge(&payment).await?;
-    let response = if was_charged || provider.charge(&payment, faults).await? {
+    let response = if was_charged || provider.charge(&payment, demo).await? {
         payment.status = "charged".into();
         (StatusCode::CREATED, Json(&payment)).into_response()
     } else {

@@ -15,19 +15,22 @@ use crate::store::Payment;
 
 const DELAY: &str = "x-provider-delay";
 const LOSE_ANSWERS: &str = "x-provider-lose-answers";
+pub(crate) const LABEL: &str = "x-provider-label";
 pub(crate) const MAX_DELAY_MS: u64 = 30_000;
 
-/// The faults that the headers of a request ask for, for demonstrations. Only a simulated provider
-/// obeys them.
+/// The headers of a request that are passed on to the provider, for demonstrations. Only a
+/// simulated provider obeys them.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Faults {
+pub(crate) struct DemoHeaders {
     /// The duration of the charge.
     pub(crate) delay_ms: Option<u64>,
     /// The provider charges, but never confirms this payment. Only a lookup finds the charge.
     pub(crate) lose_answers: bool,
+    /// The provider lists the charge under this number, even if the service never books it.
+    pub(crate) label: Option<u64>,
 }
 
-impl<S: Sync> FromRequestParts<S> for Faults {
+impl<S: Sync> FromRequestParts<S> for DemoHeaders {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
@@ -43,7 +46,13 @@ impl<S: Sync> FromRequestParts<S> for Faults {
         let lose_answers = header(LOSE_ANSWERS).map_or(Ok(false), |value| {
             value.parse().map_err(|_| invalid(LOSE_ANSWERS, "`true` or `false`", value))
         });
-        Ok(Self { delay_ms: delay_ms.transpose()?, lose_answers: lose_answers? })
+        let label = header(LABEL)
+            .map(|value| value.parse().map_err(|_| invalid(LABEL, "a whole number", value)));
+        Ok(Self {
+            delay_ms: delay_ms.transpose()?,
+            lose_answers: lose_answers?,
+            label: label.transpose()?,
+        })
     }
 }
 
@@ -67,15 +76,18 @@ impl Provider {
 
     /// Charges a payment once, even if it is called again. Returns `false` if the provider declines
     /// the charge, and fails if the outcome is unknown.
-    pub(crate) async fn charge(&self, payment: &Payment, faults: Faults) -> Result<bool> {
+    pub(crate) async fn charge(&self, payment: &Payment, demo: DemoHeaders) -> Result<bool> {
         let charge = json!({ "account": payment.account, "amount_cents": payment.amount_cents });
         for pause_ms in [100, 200, 0] {
             let mut request = self.http.post(&self.charges_url).header(HEADER, &payment.payment_id);
-            if let Some(delay) = faults.delay_ms {
+            if let Some(delay) = demo.delay_ms {
                 request = request.header(DELAY, delay);
             }
-            if faults.lose_answers {
+            if demo.lose_answers {
                 request = request.header(LOSE_ANSWERS, "true");
+            }
+            if let Some(label) = demo.label {
+                request = request.header(LABEL, label);
             }
             match request.json(&charge).send().await {
                 Ok(response) if response.status().is_success() => match response.bytes().await {
@@ -135,6 +147,14 @@ impl Provider {
                 Err(outcome_unknown())
             }
         }
+    }
+
+    /// Returns the amounts in cents of the charges with this label. Only a simulated provider has
+    /// such a list.
+    pub(crate) async fn labeled_charges(&self, label: u64) -> Result<Vec<i64>, reqwest::Error> {
+        let request = self.http.get(format!("{}/labeled/{label}", self.charges_url));
+        let response = request.send().await?;
+        response.error_for_status()?.json().await
     }
 }
 

@@ -14,7 +14,7 @@ use tower_redlock::records::RecordId;
 
 use crate::app::App;
 use crate::payments::charge;
-use crate::provider::Faults;
+use crate::provider::DemoHeaders;
 use crate::store::{Payment, in_time, payment_of};
 
 /// The number of payments that are finished concurrently, so that a slow payment does not delay the
@@ -63,7 +63,7 @@ async fn recover_payment(
     let charged = tokio::select! {
         biased;
         reason = attempt.lease().lost() => return Err(format!("the lock was lost: {reason}").into()),
-        charged = charge(app, attempt.record(), payment, Faults::default()) => charged,
+        charged = charge(app, attempt.record(), payment, DemoHeaders::default()) => charged,
     };
     // ANCHOR_END: recover
     charged.map_err(|problem| problem.detail)?;

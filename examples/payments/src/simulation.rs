@@ -18,7 +18,7 @@ use tower_redlock::idempotency::HEADER;
 
 use crate::extract::JsonObject;
 use crate::problem::{self, Problem, Result};
-use crate::provider::{Faults, MAX_DELAY_MS};
+use crate::provider::{DemoHeaders, MAX_DELAY_MS};
 
 /// The behavior of the simulated provider. `PUT /behavior` changes it.
 #[derive(clap::Args, Clone, Copy, Debug, Default, Deserialize)]
@@ -42,6 +42,8 @@ struct Simulation {
     charges: HashMap<String, Charge>,
     /// The ids of the payments whose answers are lost.
     unanswered: HashSet<String>,
+    /// The ids of the payments with each label.
+    labels: HashMap<u64, HashSet<String>>,
     /// Requests for a charge, including repeated and failed ones.
     requests: u64,
 }
@@ -65,6 +67,7 @@ pub(crate) async fn serve(
     let router = Router::new()
         .route("/charges", post(charge).get(list))
         .route("/charges/{id}", get(find))
+        .route("/charges/labeled/{label}", get(list_labeled))
         .route("/behavior", put(set_behavior))
         .route("/healthz", get(async || "ok"))
         .layer(map_response(problem::from_text))
@@ -74,7 +77,7 @@ pub(crate) async fn serve(
 
 async fn charge(
     State(simulation): State<Shared>,
-    faults: Faults,
+    demo: DemoHeaders,
     headers: HeaderMap,
     JsonObject(charge): JsonObject<Charge>,
 ) -> Result<(StatusCode, Json<Value>), StatusCode> {
@@ -83,9 +86,13 @@ async fn charge(
     let behavior = {
         let mut simulation = simulation.lock().await;
         simulation.requests += 1;
+        // The label is saved even if this attempt fails, because the recovery sends no label.
+        if let Some(label) = demo.label {
+            simulation.labels.entry(label).or_default().insert(payment_id.into());
+        }
         simulation.behavior
     };
-    tokio::time::sleep(Duration::from_millis(faults.delay_ms.unwrap_or(behavior.latency_ms))).await;
+    tokio::time::sleep(Duration::from_millis(demo.delay_ms.unwrap_or(behavior.latency_ms))).await;
     if fastrand::f64() < behavior.fail_before {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
@@ -94,7 +101,7 @@ async fn charge(
     if *charged != charge {
         return Err(StatusCode::UNPROCESSABLE_ENTITY);
     }
-    if faults.lose_answers {
+    if demo.lose_answers {
         simulation.unanswered.insert(payment_id.into());
     }
     if simulation.unanswered.contains(payment_id) {
@@ -125,6 +132,14 @@ async fn find(
 async fn list(State(simulation): State<Shared>) -> Json<Value> {
     let simulation = simulation.lock().await;
     Json(json!({ "charges": simulation.charges, "requests": simulation.requests }))
+}
+
+/// Returns the amounts in cents of the charges with this label.
+async fn list_labeled(State(simulation): State<Shared>, Path(label): Path<u64>) -> Json<Vec<i64>> {
+    let simulation = simulation.lock().await;
+    let payment_ids = simulation.labels.get(&label).into_iter().flatten();
+    let charges = payment_ids.filter_map(|id| simulation.charges.get(id));
+    Json(charges.map(|charge| charge.amount_cents).collect())
 }
 
 async fn set_behavior(

@@ -108,7 +108,7 @@ impl Payment {
 #[derive(Debug, Serialize)]
 pub(crate) struct Account {
     account: String,
-    balance_cents: i64,
+    pub(crate) balance_cents: i64,
     /// The number of charged payments.
     charges: i64,
     /// The number of withdrawals.
@@ -126,7 +126,7 @@ impl FromRow<'_, AnyRow> for Account {
     }
 }
 
-/// An entry of the ledger. A withdrawal has no `payment_id`.
+/// An entry of the ledger. A withdrawal or a deposit has no `payment_id`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Entry {
     entry: String,
@@ -310,7 +310,8 @@ pub(crate) async fn account(
     let account = query_as(
         "SELECT id AS account, balance_cents,
                 (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NOT NULL) AS charges,
-                (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NULL) AS withdrawals
+                (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NULL
+                                               AND amount_cents < 0) AS withdrawals
          FROM accounts WHERE id = $1",
     );
     let account = account.bind(id).fetch_optional(database).await?;
@@ -347,7 +348,7 @@ pub(crate) async fn check_balance(
     Ok(())
 }
 
-/// Subtracts an amount from the balance and adds the ledger entry.
+/// Subtracts an amount from the balance and adds the ledger entry. A negative amount is a deposit.
 pub(crate) async fn book(
     connection: &mut AnyConnection,
     account: &str,

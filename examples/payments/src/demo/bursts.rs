@@ -13,6 +13,7 @@ use super::without_lock;
 use crate::app::App;
 use crate::extract::{IdempotencyKey, JsonObject, TENANT};
 use crate::problem::{Problem, Result};
+use crate::provider::{DemoHeaders, LABEL};
 
 const MAX_BURST: usize = 50;
 
@@ -30,11 +31,12 @@ pub(super) struct Burst {
     with_bodies: bool,
 }
 
-/// Sends the payment with the key and the tenant of this request. Returns one element for each
-/// request, which is `null` if there was no response.
+/// Sends the payment with the key, the tenant and the label of this request. Returns one element
+/// for each request, which is `null` if there was no response.
 pub(super) async fn send(
     State(App { demo, .. }): State<App>,
     IdempotencyKey { tenant, key }: IdempotencyKey,
+    DemoHeaders { label, .. }: DemoHeaders,
     JsonObject(Burst { times, payment, without_lock, with_bodies }): JsonObject<Burst>,
 ) -> Result<Json<Vec<Option<Value>>>> {
     if !(1..=MAX_BURST).contains(&times) {
@@ -49,7 +51,10 @@ pub(super) async fn send(
     let send = async |_| {
         let request = demo.http.post(format!("{}{path}", demo.url)).json(&payment);
         // The key is sent in quotes, so that it may contain spaces.
-        let request = request.header(HEADER, format!("{key:?}")).header(TENANT, &*tenant);
+        let mut request = request.header(HEADER, format!("{key:?}")).header(TENANT, &*tenant);
+        if let Some(label) = label {
+            request = request.header(LABEL, label);
+        }
         let response = request.send().await.ok()?;
         let status = response.status().as_u16();
         if !with_bodies {

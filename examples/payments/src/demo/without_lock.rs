@@ -1,36 +1,39 @@
 //! `POST /demo/payments-without-lock`: the bug that the lock prevents. Do not copy this file.
 //!
-//! The handler checks whether a request was paid before, and charges the account if it was not.
-//! That works for requests that arrive one after the other. Requests that arrive together all pass
-//! the check, and each of them charges the account.
+//! The handler checks that a request was not paid before and that the balance covers it, and then
+//! charges the account. That works for requests that arrive one after the other. Requests that
+//! arrive together all pass the checks, and each of them charges the account.
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
+use axum::routing::{get, post};
 use axum::{Json, Router};
-use sqlx::{query, query_as};
+use sqlx::{query, query_as, query_scalar};
 use tower_redlock::idempotency::REPLAYED;
 use uuid::Uuid;
 
 use crate::app::App;
-use crate::extract::{IdempotencyKey, JsonObject, check_amount};
+use crate::extract::{IdempotencyKey, JsonObject, Name, check_amount};
 use crate::problem::{Problem, Result};
-use crate::provider::Faults;
+use crate::provider::DemoHeaders;
 use crate::store::{NewPayment, Payment, Store, book, check_balance, in_time};
 use crate::telemetry;
 
 pub(super) const PATH: &str = "/demo/payments-without-lock";
 
 pub(super) fn routes(app: &App) -> Router<App> {
-    Router::new().route(PATH, post(pay).layer(from_fn_with_state(app.clone(), telemetry::record)))
+    let record = from_fn_with_state(app.clone(), telemetry::record);
+    Router::new()
+        .route(PATH, post(pay).layer(record))
+        .route("/demo/accounts/{id}/duplicates", get(duplicates))
 }
 
 async fn pay(
     State(App { store, provider, .. }): State<App>,
     key: IdempotencyKey,
-    faults: Faults,
+    demo: DemoHeaders,
     JsonObject(new): JsonObject<NewPayment>,
 ) -> Result<Response> {
     check_amount(new.amount_cents)?;
@@ -38,10 +41,11 @@ async fn pay(
     if let Some(earlier) = in_time(find(&store, &key)).await? {
         return Ok(replay(earlier));
     }
+    in_time(check_funds(&store, &new)).await?;
     // THE BUG: until the first request has saved its payment, every
-    // duplicate passes the check above, and charges the account too.
+    // duplicate passes the checks above, and charges the account too.
     let payment = with_new_id(&new);
-    let is_charged = provider.charge(&payment, faults).await?;
+    let is_charged = provider.charge(&payment, demo).await?;
     if is_charged {
         in_time(save(&store, &key, &payment)).await?;
     }
@@ -50,6 +54,27 @@ async fn pay(
         return Err(Problem::declined(&payment.account));
     }
     Ok((StatusCode::CREATED, Json(payment)).into_response())
+}
+
+/// Returns the ids of the payments in an account's ledger that repeat an earlier entry's request.
+async fn duplicates(app: State<App>, Path(id): Path<Name>) -> Result<Json<Vec<String>>> {
+    // The copies of a request have the same `prefix` in the `record` column.
+    let later_copies = query_scalar(
+        "SELECT payment FROM (
+             SELECT payment,
+                    row_number() OVER (PARTITION BY replace(record, payment, '') ORDER BY ledger.id) AS place
+             FROM ledger JOIN payments ON payments.id = payment
+             WHERE ledger.account = $1 AND record LIKE 'without-lock:%'
+         ) AS copies WHERE place > 1",
+    );
+    let ids = in_time(later_copies.bind(&*id).fetch_all(&app.store.pool)).await?;
+    Ok(Json(ids))
+}
+
+/// Fails if the balance is too low. Unlike `Store::begin`, this reserves no money.
+async fn check_funds(store: &Store, new: &NewPayment) -> Result<()> {
+    let mut transaction = store.lock_account(&new.account).await?;
+    check_balance(&mut transaction, &new.account, new.amount_cents).await
 }
 
 fn with_new_id(new: &NewPayment) -> Payment {
@@ -84,7 +109,7 @@ async fn find(store: &Store, key: &IdempotencyKey) -> Result<Option<Payment>, sq
 async fn save(store: &Store, key: &IdempotencyKey, payment: &Payment) -> Result<()> {
     let Payment { payment_id, account, amount_cents, .. } = payment;
     let mut transaction = store.lock_account(account).await?;
-    check_balance(&mut transaction, account, *amount_cents).await?;
+    check_balance(&mut transaction, account, *amount_cents).await.map_err(not_booked)?;
     let insert = query(
         "INSERT INTO payments (id, record, account, amount_cents, status)
          VALUES ($1, $2, $3, $4, 'charged')",
@@ -93,4 +118,10 @@ async fn save(store: &Store, key: &IdempotencyKey, payment: &Payment) -> Result<
     insert.bind(account).bind(amount_cents).execute(&mut *transaction).await?;
     book(&mut transaction, account, *amount_cents, Some(payment_id)).await?;
     Ok(transaction.commit().await?)
+}
+
+/// The failure of a booking after its charge. A 402 would tell the client that no money has moved.
+fn not_booked(Problem { detail, .. }: Problem) -> Problem {
+    let detail = format!("the provider has charged this payment, but it is not booked: {detail}");
+    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
 }

@@ -9,11 +9,11 @@ const NO_ANSWER = "The service did not answer. Is it still running?";
 // The recovery runs every five seconds by default, so it is sometimes faster than the retry, and sometimes slower.
 const RETRY_AFTER_MS = 2000;
 const MAX_RETRIES = 5;
+const MAX_CENTS = 100_000;
 
 // Each open page is a tenant, so visitors see only their own keys.
 const tenant = `page-${random()}`;
-// The ids of payments that repeat an earlier charge. The ledger marks them.
-const duplicates = new Set();
+let isLocalDemo = false;
 let excerpts = {};
 let lastButton = document.querySelector("[data-pay=burst]");
 
@@ -28,16 +28,48 @@ function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+// The message of an error is a sentence for the visitor.
 async function get(path) {
-  const response = await fetch(path);
-  if (!response.ok) throw new Error(`${path}: ${response.status}`);
-  return response.json();
+  const response = await fetch(path).catch(() => null);
+  const body = await response?.json().catch(() => null);
+  if (!body) throw new Error(NO_ANSWER);
+  if (!response.ok) throw new Error(`The service answered ${response.status}: ${body.detail}.`);
+  return body;
+}
+
+// Repeats `update` for as long as the page is open, except while its tab is hidden.
+async function poll(pauseMs, update) {
+  for (;;) {
+    if (!document.hidden) await update();
+    await sleep(pauseMs);
+  }
 }
 
 async function post(path, body, headers = {}) {
   const response = await fetch(path, { method: "POST", headers: { "x-tenant": tenant, ...headers }, body: JSON.stringify(body) });
   return { status: response.status, replayed: response.headers.has("idempotent-replayed"), body: await response.json() };
 }
+
+// The form
+
+// Returns the account and the amount, or shows a message and returns null. The field is text, because a number field
+// drops the comma of "1,99". Three digits after the separator are refused, because "1,000" has two meanings.
+function readOrder() {
+  const [, whole = "", fraction = ""] = $("amount").value.trim().match(/^(\d*)(?:[.,](\d{1,2}))?$/) ?? [];
+  const amount_cents = Number(whole + fraction.padEnd(2, "0"));
+  if (amount_cents > 0 && amount_cents <= MAX_CENTS) return { account: $("account").value, amount_cents };
+  $("amount").setCustomValidity("Enter an amount from 0.01 to 1000, with at most two decimals.");
+  $("amount").reportValidity();
+  return null;
+}
+$("amount").oninput = () => $("amount").setCustomValidity("");
+$("form").onsubmit = (event) => event.preventDefault();
+
+$("refill").onclick = async () => {
+  // If the service is down, `showLedger` says so.
+  await post(`/demo/accounts/${$("account").value}/refill`).catch(() => {});
+  await showLedger();
+};
 
 // The results of the buttons
 
@@ -59,15 +91,44 @@ const moment = (ms, text) => create("p", "moment", create("span", "note", second
 
 function failure(answers) {
   const { status, body } = answers.find(({ status }) => status !== 423) ?? answers[0];
-  const hint = status === 402 ? " Choose another account or a smaller amount." : "";
+  const advice = isLocalDemo ? " To start over, press “Refill the account”." : " Choose another account.";
+  const hint = status === 402 ? advice : "";
   const lacksMajority = status === 503 && $("majority").classList.contains("bad");
   const reason = lacksMajority ? "Too few lock servers vote, and the service does not run this request without a lock." : `Reason: ${body.detail}.${hint}`;
   return ["warn", `The service answered ${status}.`, reason];
 }
 
+// Returns the headers of one payment. The provider lists the charges of all its copies under the label.
+function paymentHeaders() {
+  const label = Math.floor(Math.random() * Number.MAX_SAFE_INTEGER);
+  return { "idempotency-key": `order-${random()}`, "x-provider-label": label };
+}
+
+// Judges a payment by the provider's charges, because the service may have failed to book some of them.
+// `explanation` is shown if the payment was charged and booked once.
+async function judge(payment, headers, answers, explanation) {
+  const booked = new Set(answers.map(({ body }) => body.payment_id).filter(Boolean)).size;
+  let charges;
+  try {
+    charges = await get(`/demo/charges/${headers["x-provider-label"]}`);
+  } catch (error) {
+    return booked === 0 ? failure(answers) : ["warn", "The provider’s charges are unknown.", error.message];
+  }
+  const amount = euros(payment.amount_cents);
+  const total = euros(charges.reduce((sum, cents) => sum + cents, 0));
+  const evidence = `The provider has ${count(charges.length, "charge")}, and the service has confirmed ${booked}.`;
+  if (charges.length > 1) {
+    const cause = "The copies passed the checks before the first payment was saved.";
+    return ["bad", `Charged ${charges.length} times: ${total} instead of ${amount}.`, cause, evidence];
+  }
+  if (booked === 0) return [...failure(answers), evidence];
+  if (booked !== charges.length) return ["bad", "The service and the provider disagree.", "", evidence];
+  return ["good", `Charged once: ${total}.`, explanation, evidence];
+}
+
 // Adds an entry to a list of results, and fills it while `send` runs. The previous entry stays for comparison.
 async function run(button, list, title, send) {
-  if (button.ariaDisabled === "true" || !$("form").reportValidity()) return;
+  if (button.ariaDisabled === "true") return;
   const answers = [];
   const [responses, verdict] = [create("div", ""), create("p", "", "Waiting for the responses …")];
   const entry = create("li", "", create("p", "note", title), responses, verdict);
@@ -79,15 +140,21 @@ async function run(button, list, title, send) {
   };
   // A disabled button would lose the focus.
   button.ariaDisabled = "true";
-  const order = { account: $("account").value, amount_cents: Math.round($("amount").value * 100) };
-  const [tone, headline, text] = await send(order, answers, received, responses).catch(() => ["bad", NO_ANSWER, ""]);
+  const [tone, headline, text, evidence] = await send(answers, received, responses).catch(() => ["bad", NO_ANSWER, ""]);
   button.ariaDisabled = "false";
   entry.className = tone;
   verdict.replaceChildren(create("strong", "", headline), ` ${text}`);
-  await showLedger().catch(() => {});
+  if (evidence) entry.append(create("p", "", evidence));
+  await showLedger();
 }
 
-$("withdraw").onclick = () => run($("withdraw"), $("withdrawals"), "Two withdrawals at once", async (order, answers, received) => {
+// Runs an experiment that needs the account and the amount of the form.
+function runWithOrder(button, list, title, send) {
+  const order = readOrder();
+  if (order) run(button, list, title, (...rest) => send(order, ...rest));
+}
+
+$("withdraw").onclick = () => runWithOrder($("withdraw"), $("withdrawals"), "Two withdrawals at once", async (order, answers, received) => {
   const { account, amount_cents } = order;
   const withdraw = () => post(`/demo/accounts/${account}/withdrawals`, { amount_cents }).then(received);
   await Promise.all([withdraw(), withdraw()]);
@@ -98,7 +165,7 @@ $("withdraw").onclick = () => run($("withdraw"), $("withdrawals"), "Two withdraw
 });
 
 async function pay(kind, withoutLock, payment, answers, received) {
-  const headers = { "idempotency-key": `order-${random()}` };
+  const headers = paymentHeaders();
   const send = (more) => post(withoutLock ? "/demo/payments-without-lock" : "/payments", payment, { ...headers, ...more }).then(received);
   if (kind === "once") await send();
   if (kind === "burst") {
@@ -111,21 +178,11 @@ async function pay(kind, withoutLock, payment, answers, received) {
     await send();
   }
 
-  // Each charge has its own payment id. The ledger lists the newest charge first.
-  const ids = new Set(answers.map(({ body }) => body.payment_id).filter(Boolean));
-  if (ids.size === 0) return failure(answers);
-  const charges = (await get(`/accounts/${payment.account}/ledger`)).filter(({ payment_id }) => ids.has(payment_id));
-  charges.slice(0, -1).forEach(({ payment_id }) => duplicates.add(payment_id));
-  const [amount, total] = [euros(payment.amount_cents), euros(payment.amount_cents * ids.size)];
-  if (ids.size > 1) {
-    return ["bad", `Charged ${ids.size} times: ${total} instead of ${amount}.`, "The copies passed the check before the first payment was saved."];
-  }
   const reasons = [];
   if (answers.some(({ status }) => status === 423)) reasons.push("Copies got 423 while the first request held the lock.");
   if (answers.some(({ replayed }) => replayed)) reasons.push("Later copies got the stored response.");
-  if (answers.some(({ status }) => status === 402)) reasons.push("Other copies were declined, because the balance is too low.");
-  else if (withoutLock) reasons.push("No copy arrived during the charge, so the bug did not show.");
-  return ["good", `Charged once: ${amount}.`, reasons.join(" ")];
+  if (withoutLock) reasons.push("No copy arrived during the charge, so the bug did not show.");
+  return judge(payment, headers, answers, reasons.join(" "));
 }
 
 for (const button of document.querySelectorAll("[data-pay]")) {
@@ -134,16 +191,17 @@ for (const button of document.querySelectorAll("[data-pay]")) {
     lastButton = button;
     showPaymentCode();
     const title = `${button.textContent}, ${withoutLock ? "without" : "with"} the lock`;
-    run(button, $("payments"), title, (...rest) => pay(button.dataset.pay, withoutLock, ...rest));
+    runWithOrder(button, $("payments"), title, (...rest) => pay(button.dataset.pay, withoutLock, ...rest));
   };
 }
 
-$("interrupt").onclick = () => run($("interrupt"), $("interruptions"), "Simulated loss, for this payment only", async (payment, _answers, _received, responses) => {
-  const [began, headers] = [performance.now(), { "idempotency-key": `order-${random()}` }];
+$("interrupt").onclick = () => runWithOrder($("interrupt"), $("interruptions"), "Simulated loss, for this payment only", async (payment, _answers, _received, responses) => {
+  const began = performance.now();
+  const headers = paymentHeaders();
   const note = (text) => responses.append(moment(performance.now() - began, text));
   let answer = await post("/payments", payment, { ...headers, "x-provider-lose-answers": "true" });
-  if (answer.status !== 502) return failure([answer]);
-  note("The provider has charged, but its answers are lost. The client gets 502, and the money stays reserved.");
+  if (answer.status !== 502) return judge(payment, headers, [answer], "");
+  note("The provider’s answers are lost. The client gets 502, and the money stays reserved.");
   for (let retries = MAX_RETRIES; retries > 0; retries--) {
     await sleep(RETRY_AFTER_MS);
     answer = await post("/payments", payment, headers);
@@ -151,16 +209,15 @@ $("interrupt").onclick = () => run($("interrupt"), $("interruptions"), "Simulate
     // The recovery holds the lock while it works on the payment.
     if (answer.status !== 423) break;
   }
-  if (answer.status !== 201) return failure([answer]);
   // The provider never confirms this payment, so only a lookup leads to a 201. Only the recovery can have stored one.
   const finder = answer.replayed ? "The recovery found the charge before the retry arrived" : "The retry found the charge at the provider";
-  return ["good", `Charged once: ${euros(payment.amount_cents)}.`, `${finder}, and booked it.`];
+  return judge(payment, headers, [answer], `${finder}, and booked it.`);
 });
 
 for (const button of document.querySelectorAll("[data-loss]")) {
   const without_quarantine = button.dataset.loss === "plain";
   const title = without_quarantine ? "Plain Redlock, without the quarantine" : "With the quarantine, which takes 4 seconds here";
-  button.onclick = () => run(button, $("losses"), title, async (_order, _answers, _received, responses) => {
+  button.onclick = () => run(button, $("losses"), title, async (_answers, _received, responses) => {
     const answer = await post("/demo/data-loss", { without_quarantine });
     if (answer.status !== 200) return failure([answer]);
     const { steps, two_holders } = answer.body;
@@ -169,9 +226,8 @@ for (const button of document.querySelectorAll("[data-loss]")) {
     return ["good", "One holder at a time.", "Nobody else got the lock while A held it."];
   });
 }
-$("try").onclick = () => run($("try"), $("tries"), "One payment, with the lock", (...rest) => pay("once", false, ...rest));
+$("try").onclick = () => runWithOrder($("try"), $("tries"), "One payment, with the lock", (...rest) => pay("once", false, ...rest));
 $("without-lock").onchange = showPaymentCode;
-$("form").onsubmit = (event) => event.preventDefault();
 
 // The code behind the buttons
 
@@ -209,18 +265,34 @@ function showPaymentCode() {
 
 // The ledger, the locks and the log
 
-async function showLedger() {
-  const name = $("account").value;
+async function readLedger(name) {
   const [account, entries] = await Promise.all([get(`/accounts/${name}`), get(`/accounts/${name}/ledger`)]);
-  if (name !== $("account").value) return;
+  // The duplicates are read after the entries, so that they cover each entry.
+  const duplicates = isLocalDemo ? await get(`/demo/accounts/${name}/duplicates`) : [];
   const bookings = `${count(account.charges, "charge")} and ${count(account.withdrawals, "withdrawal")}`;
-  $("balance").textContent = `${name} has ${euros(account.balance_cents)} after ${bookings}.`;
   const rows = entries.map(({ payment_id, amount_cents }) => {
-    const isDuplicate = duplicates.has(payment_id);
-    const text = payment_id ? `${isDuplicate ? "duplicate" : "payment"} …${payment_id.slice(-6)}` : "withdrawal";
+    const isDuplicate = duplicates.includes(payment_id);
+    let text = amount_cents > 0 ? "refill" : "withdrawal";
+    if (payment_id) text = `${isDuplicate ? "duplicate" : "payment"} …${payment_id.slice(-6)}`;
     return create("tr", isDuplicate ? "bad" : "", create("td", "", text), create("td", "", euros(amount_cents)));
   });
-  $("ledger").replaceChildren(...(rows.length ? rows : [create("tr", "note", create("td", "", "No entries yet."))]));
+  const balance = `${name} has ${euros(account.balance_cents)} after ${bookings}.`;
+  return { balance, rows: rows.length ? rows : [noteRow("No entries yet.")] };
+}
+
+const noteRow = (text) => create("tr", "note", create("td", "", text));
+let ledgerReads = 0;
+
+async function showLedger() {
+  const number = ++ledgerReads;
+  const unknown = (error) => ({ balance: error.message, rows: [noteRow("Unknown.")] });
+  const { balance, rows } = await readLedger($("account").value).catch(unknown);
+  // A later read has newer values, or those of another account.
+  if (number !== ledgerReads) return;
+  setText($("balance"), balance);
+  // Equal rows are left alone, so that selected text stays selected.
+  const text = rows.map((row) => row.textContent).join("");
+  if (text !== $("ledger").textContent) $("ledger").replaceChildren(...rows);
 }
 $("account").onchange = showLedger;
 
@@ -243,12 +315,20 @@ function showRequest({ number, key, status, outcome, took_ms }) {
   $("requests").children[25]?.remove();
 }
 
+let events;
+
+// A browser opens at most six connections to a service, for all its tabs together. So a hidden tab doesn't listen.
 function listen() {
-  const events = new EventSource(`/events?tenant=${tenant}`);
+  events?.close();
+  if (document.hidden) return;
+  events = new EventSource(`/events?tenant=${tenant}`);
   events.addEventListener("request", (event) => showRequest(JSON.parse(event.data)));
   events.addEventListener("locks", (event) => showLocks(JSON.parse(event.data)));
-  // The browser reconnects after a lost connection, but not after a response such as 503.
-  events.addEventListener("error", () => { if (events.readyState === EventSource.CLOSED) setTimeout(listen, 5000); });
+  events.addEventListener("error", ({ target }) => {
+    $("locks").replaceChildren(create("li", "note", "Unknown, because the page is not connected to the service."));
+    // The browser reconnects after a lost connection, but not after a response such as 503.
+    if (target.readyState === EventSource.CLOSED) setTimeout(listen, 5000);
+  });
 }
 
 // The lock servers
@@ -266,23 +346,26 @@ function showServers({ majority, explanation, servers }, own) {
     const action = state === "unreachable" ? "Start" : "Stop";
     button.hidden = !own;
     setText(button, `${action} Redis ${index + 1}`);
-    button.onclick = () => fetch(`/demo/servers/${index}/${action.toLowerCase()}`, { method: "POST" });
+    const path = `/demo/servers/${index}/${action.toLowerCase()}`;
+    // If the service is down, `updateServers` says so.
+    button.onclick = () => fetch(path, { method: "POST" }).catch(() => {});
   });
 }
 
-async function watchServers(own) {
-  for (;;) {
-    await get("/demo/servers").then((health) => showServers(health, own), () => {
-      Object.assign($("majority"), { hidden: false, className: "verdict bad" });
-      setText($("majority"), NO_ANSWER);
-    });
-    await sleep(500);
+async function updateServers(own) {
+  try {
+    showServers(await get("/demo/servers"), own);
+  } catch (error) {
+    $("servers").replaceChildren();
+    Object.assign($("majority"), { hidden: false, className: "verdict bad" });
+    setText($("majority"), error.message);
   }
 }
 
 async function start() {
   const [{ accounts, database, locks, local_demo }, code] = await Promise.all([get("/demo"), get("/demo/code")]);
   excerpts = code;
+  isLocalDemo = local_demo;
   const places = { memory: "in memory, because this instance runs without Redis", servers: "on Redis", own: "on Redis servers that the demo started" };
   $("about").textContent = `Payments are stored in ${database}, and locks are kept ${places[locks]}.`;
   $("account").replaceChildren(...accounts.map((name) => create("option", "", name)));
@@ -302,8 +385,11 @@ async function start() {
   for (const button of document.querySelectorAll("[data-pay]")) button.disabled = false;
   for (const note of document.querySelectorAll(".not-local")) note.hidden = local_demo;
   for (const control of document.querySelectorAll("#withdraw, #without-lock, #interrupt, [data-loss]")) control.disabled = !local_demo;
+  $("refill").hidden = !local_demo;
   listen();
-  if (locks !== "memory") watchServers(locks === "own");
-  await showLedger();
+  document.addEventListener("visibilitychange", listen);
+  if (locks !== "memory") poll(500, () => updateServers(locks === "own"));
+  // The recovery, another tab or a request from before a reload can book a payment at any time.
+  poll(1000, showLedger);
 }
 start().catch(() => setText($("about"), NO_ANSWER));

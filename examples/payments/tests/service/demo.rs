@@ -13,6 +13,7 @@ use crate::support::{Database, Provider, Service, answer, command, fleet};
 
 const WITHOUT_LOCK: &str = "/demo/payments-without-lock";
 const DATA_LOSS: &str = "/demo/data-loss";
+const REFILL: &str = "/demo/accounts/alice/refill";
 const WITHDRAWALS: &str = "/demo/accounts/alice/withdrawals";
 
 fn payment() -> Value {
@@ -37,14 +38,19 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
         let service = Service::start(command(&database).env("PAYMENTS_PROVIDER_DELAY", "500ms"));
         assert_eq!(burst(&service, false).await, 1);
         assert_eq!(service.balance().await, (99_999, 1));
+        let mut repeated = 0;
         // On a busy machine, the copies may arrive one after the other.
         eventually(HANG, "a double charge", async || {
             let (balance, charges) = service.balance().await;
             let paid = burst(&service, true).await;
             assert_eq!(service.balance().await, (balance - paid, charges + paid));
+            repeated += paid - 1;
             paid > 1
         })
         .await;
+
+        let duplicates = service.get("/demo/accounts/alice/duplicates").await.body;
+        assert_eq!(i64::try_from(duplicates.as_array().unwrap().len()), Ok(repeated));
 
         // Only the lock is missing: a copy that arrives later is recognized.
         let first = service.post(WITHOUT_LOCK, "k", &payment()).await;
@@ -58,6 +64,24 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
         assert_eq!(service.pay("k", "alice", 1).await.status, 201);
         let plain = json!({ "times": 2, "payment": payment() });
         assert_eq!(service.post("/demo/bursts", "k", &plain).await.body, json!([201, 201]));
+    }
+}
+
+#[tokio::test]
+async fn a_refill_books_only_the_missing_money() {
+    for database in Database::both().await {
+        let service = Service::start(&mut command(&database));
+        assert_eq!(service.pay("k", "alice", 60_000).await.status, 201);
+
+        for _ in 0..2 {
+            let account = service.post(REFILL, "k", &json!({})).await.body;
+            assert_eq!(account["balance_cents"], 100_000);
+            assert_eq!(account["withdrawals"], 0);
+        }
+
+        let ledger = service.get("/accounts/alice/ledger").await.body;
+        let amounts = ledger.as_array().unwrap().iter().map(|entry| &entry["amount_cents"]);
+        assert_eq!(amounts.collect::<Vec<_>>(), [60_000, -60_000]);
     }
 }
 
@@ -164,6 +188,7 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
             (WITHOUT_LOCK, payment(), 404),
             (WITHDRAWALS, json!({ "amount_cents": 1 }), 404),
             (DATA_LOSS, json!({}), 404),
+            (REFILL, json!({}), 404),
             ("/demo/bursts", burst, 422),
         ] {
             assert_eq!(service.post(path, "k", &body).await.status, status, "{variable}: {path}");
