@@ -118,7 +118,8 @@ async function judge(payment, headers, answers, explanation) {
   const total = euros(charges.reduce((sum, cents) => sum + cents, 0));
   const evidence = `The provider has ${count(charges.length, "charge")}, and the service has confirmed ${booked}.`;
   if (charges.length > 1) {
-    const cause = "The copies passed the checks before the first payment was saved.";
+    let cause = "The copies passed the checks before the first payment was saved.";
+    if (booked < charges.length) cause += " Some were charged but not booked, so the ledger lacks them.";
     return ["bad", `Charged ${charges.length} times: ${total} instead of ${amount}.`, cause, evidence];
   }
   if (booked === 0) return [...failure(answers), evidence];
@@ -309,7 +310,7 @@ function showLocks({ locks, others }) {
 
 // The result of a request replaces the line about its arrival.
 function showRequest({ number, key, status, outcome, took_ms }) {
-  const line = create("li", "", `${key}: ${outcome ? `${status} ${outcome}, ${took_ms} ms` : "running"}`);
+  const line = create("li", outcome ? "" : "running", `${key}: ${outcome ? `${status} ${outcome}, ${took_ms} ms` : "running"}`);
   line.id = `request-${number}`;
   if ($(line.id)) $(line.id).replaceWith(line); else $("requests").prepend(line);
   $("requests").children[25]?.remove();
@@ -320,6 +321,8 @@ let events;
 // A browser opens at most six connections to a service, for all its tabs together. So a hidden tab doesn't listen.
 function listen() {
   events?.close();
+  // The page misses the results that are sent while it doesn't listen, so these lines would never change.
+  for (const line of $("requests").querySelectorAll(".running")) line.remove();
   if (document.hidden) return;
   events = new EventSource(`/events?tenant=${tenant}`);
   events.addEventListener("request", (event) => showRequest(JSON.parse(event.data)));

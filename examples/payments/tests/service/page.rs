@@ -376,6 +376,7 @@ async fn the_verdict_counts_the_providers_charges_when_the_balance_runs_out() {
     let (tone, text) = eventually(HANG, "all copies are charged", async || {
         service.post("/demo/accounts/carol/refill", "k", &json!({})).await;
         let (tone, text) = pay(&browser, BURST).await;
+        assert_eq!(tone == "good", text.contains("The provider has 1 charge,"), "{text}");
         let all_overlapped = !text.contains("replayed") && !text.contains("402");
         all_overlapped.then_some((tone, text))
     })
@@ -386,6 +387,7 @@ async fn the_verdict_counts_the_providers_charges_when_the_balance_runs_out() {
         text.contains("The provider has 20 charges, and the service has confirmed 1."),
         "{text}"
     );
+    assert!(text.contains("Some were charged but not booked"), "{text}");
     see(&browser, "balance", "carol has €400.00").await;
 
     // The balance now covers no copy, so none reaches the provider.
@@ -618,4 +620,32 @@ async fn a_held_lock_is_in_sight_of_each_button() {
         browser.quit().await.unwrap();
         driver.wait().unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_ends_while_its_tab_is_hidden_is_not_logged_as_running() {
+    needs(Optional::Chromium);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
+    let service = Service::start(&mut with_provider(&database, &provider));
+    let (browser, mut driver, _profile) = open(with_screen(1280)).await;
+    visit(&browser, &service).await;
+    see(&browser, "locks", "None.").await;
+    click(&browser, By::Css("aside summary")).await.unwrap();
+    press(&browser, "Pay once").await;
+    see(&browser, "requests", "running").await;
+
+    let first = browser.window().await.unwrap();
+    let second = browser.new_tab().await.unwrap();
+    browser.switch_to_window(second).await.unwrap();
+    visit(&browser, &service).await;
+    provider.answer(201);
+    see(&browser, "balance", "alice has €998.01").await;
+    browser.switch_to_window(first).await.unwrap();
+
+    see(&browser, "locks", "None.").await;
+    let log = evaluate(&browser, "$('requests').textContent").await;
+    assert!(!log.as_str().unwrap().contains("running"), "{log}");
+    browser.quit().await.unwrap();
+    driver.wait().unwrap();
 }
