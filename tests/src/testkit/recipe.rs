@@ -18,7 +18,10 @@ pub fn assert_printed(page: &str, tested: &str) {
 }
 
 fn compare(page: &str, tested: &str) -> Result<(), String> {
-    let blocks: Vec<_> = code_blocks(page).iter().map(|block| without_layout(block)).collect();
+    let blocks = code_blocks(page);
+    // A recipe begins at the start of a line.
+    let rests = blocks.iter().flat_map(|block| (0..block.len()).map(|start| &block[start..]));
+    let rests: Vec<_> = rests.map(without_layout).collect();
     let tested: Vec<_> = tested.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     for recipe in recipes(&tested)? {
         if recipe.is_empty() {
@@ -26,7 +29,7 @@ fn compare(page: &str, tested: &str) -> Result<(), String> {
         }
         let is_printed = |lines: &[&str]| {
             let code = without_layout(lines);
-            blocks.iter().any(|block| block.contains(code.trim_end_matches(',')))
+            rests.iter().any(|rest| rest.starts_with(code.trim_end_matches(',')))
         };
         if !is_printed(recipe) {
             let equal = (0..recipe.len()).rfind(|end| is_printed(&recipe[..*end]));
@@ -115,6 +118,8 @@ mod tests {
 
         assert_eq!(compare(wrapped, recipe), Ok(()));
         assert!(compare(commented_out, recipe).is_err());
+        assert!(compare("```\n// a();\n// b();\n```", "a();\nb();").is_err());
+        assert!(compare("```\nlet _ = a();\n```", "a();").is_err());
     }
 
     #[test]

@@ -91,7 +91,7 @@ const moment = (ms, text) => create("p", "moment", create("span", "note", second
 
 function failure(answers) {
   const { status, body } = answers.find(({ status }) => status !== 423) ?? answers[0];
-  const advice = isLocalDemo ? " To start over, press “Refill the account”." : " Choose another account.";
+  const advice = isLocalDemo ? " To start over, press “Refill the account”." : " Choose a smaller amount or another account.";
   const hint = status === 402 ? advice : "";
   const lacksMajority = status === 503 && $("majority").classList.contains("bad");
   const reason = lacksMajority ? "Too few lock servers vote, and the service does not run this request without a lock." : `Reason: ${body.detail}.${hint}`;
@@ -111,8 +111,10 @@ async function judge(payment, headers, answers, explanation) {
   let charges;
   try {
     charges = await get(`/demo/charges/${headers["x-provider-label"]}`);
-  } catch (error) {
-    return booked === 0 ? failure(answers) : ["warn", "The provider’s charges are unknown.", error.message];
+  } catch {
+    if (booked === 0) return failure(answers);
+    const evidence = `The service has confirmed ${count(booked, "payment")}, but the list of charges is not available.`;
+    return [booked > 1 ? "bad" : "warn", "The provider’s charges are unknown.", "", evidence];
   }
   const amount = euros(payment.amount_cents);
   const total = euros(charges.reduce((sum, cents) => sum + cents, 0));
@@ -318,16 +320,21 @@ function showRequest({ number, key, status, outcome, took_ms }) {
 
 let events;
 
+// The page misses the results that are sent while it doesn't listen, so these lines would never change.
+function removeRunningRequests() {
+  for (const line of $("requests").querySelectorAll(".running")) line.remove();
+}
+
 // A browser opens at most six connections to a service, for all its tabs together. So a hidden tab doesn't listen.
 function listen() {
   events?.close();
-  // The page misses the results that are sent while it doesn't listen, so these lines would never change.
-  for (const line of $("requests").querySelectorAll(".running")) line.remove();
+  removeRunningRequests();
   if (document.hidden) return;
   events = new EventSource(`/events?tenant=${tenant}`);
   events.addEventListener("request", (event) => showRequest(JSON.parse(event.data)));
   events.addEventListener("locks", (event) => showLocks(JSON.parse(event.data)));
   events.addEventListener("error", ({ target }) => {
+    removeRunningRequests();
     $("locks").replaceChildren(create("li", "note", "Unknown, because the page is not connected to the service."));
     // The browser reconnects after a lost connection, but not after a response such as 503.
     if (target.readyState === EventSource.CLOSED) setTimeout(listen, 5000);

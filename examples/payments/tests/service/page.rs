@@ -18,10 +18,12 @@ use tokio::time::timeout;
 use crate::support::{Database, Provider, Service, command, with_provider};
 
 /// A shell that starts chromedriver on a free port and kills it when standard input ends, also
-/// after a panic. Chromium ends with chromedriver, because a pipe connects them.
+/// after a panic. Chromium ends with chromedriver, because a pipe connects them. The shell closes
+/// its own output, so that the output ends if chromedriver exits.
 const SUPERVISOR: &str = r#"
 trap : HUP INT TERM PIPE
 chromedriver --port=0 </dev/null &
+exec >&-
 read -r _
 kill -9 $!
 "#;
@@ -64,17 +66,31 @@ const BURST: &str = "Pay 20 times at once";
 const REFILL: &str = "Refill the account";
 const INTERRUPT: &str = "Pay and lose the provider’s answers";
 
-/// Starts a browser, and returns it with its supervisor and the folder of its profile.
-async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
-    let profile = tempfile::tempdir().unwrap();
+/// Starts chromedriver, and returns its supervisor and its URL, or `None` if it exits at once.
+fn start_driver(profile: &Path) -> Option<(Child, String)> {
     let mut driver = clean_command("sh");
-    driver.args(["-c", SUPERVISOR]).env("TMPDIR", profile.path());
+    driver.args(["-c", SUPERVISOR]).env("TMPDIR", profile);
     let mut driver = driver.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines().map(Result::unwrap);
     let port = lines.find_map(|line| {
         let port = line.split_once("started successfully on port ")?.1;
         Some(port.trim_end_matches('.').to_owned())
     });
+    let Some(port) = port else {
+        driver.wait().unwrap();
+        return None;
+    };
+    // chromedriver would fail to print if this end of the pipe were closed.
+    std::thread::spawn(move || lines.count());
+    Some((driver, format!("http://127.0.0.1:{port}")))
+}
+
+/// Starts a browser, and returns it with its supervisor and the folder of its profile.
+async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
+    let profile = tempfile::tempdir().unwrap();
+    // Even with `--port=0`, chromedriver may choose a port that is in use, and then exits.
+    let started = (0..3).find_map(|_| start_driver(profile.path()));
+    let (driver, driver_url) = started.expect("chromedriver starts");
     for argument in ARGUMENTS {
         chromium.add_arg(argument).unwrap();
     }
@@ -82,9 +98,6 @@ async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
     if std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0) {
         chromium.add_arg("--no-sandbox").unwrap();
     }
-    let driver_url = format!("http://127.0.0.1:{}", port.expect("chromedriver starts"));
-    // chromedriver would fail to print if this end of the pipe were closed.
-    std::thread::spawn(move || lines.count());
     let client = reqwest::Client::builder().no_proxy().timeout(HANG).build().unwrap();
     let browser = WebDriver::builder(driver_url, chromium).client(client).connect();
     (browser.await.unwrap(), driver, profile)
