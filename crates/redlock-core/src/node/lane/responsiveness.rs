@@ -57,6 +57,10 @@ impl Responsiveness {
         }
     }
 
+    pub(super) fn is_only_server(&self) -> bool {
+        self.group.len() == 1
+    }
+
     /// True if the group needs this server, because the other servers that vote and answer in time
     /// do not form a majority.
     pub(super) fn is_needed(&self) -> bool {
