@@ -20,8 +20,9 @@ use crate::Boundary;
 use crate::records::begin::{Known, Start, begin, peek};
 use crate::records::call::RUNNING;
 use crate::records::locked::NeedsToken;
+use crate::records::rerun::Reruns;
 use crate::records::run_info::{InputHash, whole_seconds};
-use crate::records::running::{Reruns, RunningRecord};
+use crate::records::running::RunningRecord;
 use crate::records::{Attempt, Entry, Label, Record, RecordId};
 
 /// The expiry of an in-progress record, as a Unix time. Such a record must never expire, because a

@@ -6,7 +6,8 @@
 
 use super::attempt::Attempt;
 use super::id::RecordId;
-use super::running::{Read, Reruns, RunningRecord};
+use super::rerun::Reruns;
+use super::running::{Read, RunningRecord};
 use super::store::erased::Store;
 use super::store::record::Record;
 use super::store::{Begun, Entry};

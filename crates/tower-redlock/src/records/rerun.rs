@@ -17,6 +17,17 @@ use super::run_info::{EndReason, whole_seconds};
 /// later than its stored time.
 const ROUNDING_MARGIN: Duration = Duration::from_secs(1);
 
+/// The policy for a retry of interrupted work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reruns {
+    /// The retry is rejected, so it never replaces the stored [`Attempt`].
+    Refused,
+    /// The retry may run, and then replaces the stored [`Attempt`] with its own.
+    Allowed,
+    /// No [`Attempt`] is ever stored, so the retry runs as if it were the first run.
+    Untracked,
+}
+
 impl Attempt {
     /// Returns true if `latest_at` is the end of the latest run, and not its start.
     pub(crate) fn has_end(&self) -> bool {

@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep};
 use super::attempt::Attempt;
 use super::id::RecordId;
 use super::late_write::{Write, await_or_detach};
+use super::rerun::Reruns;
 use super::run_info::RunInfo;
 use super::store::erased::Store;
 use super::store::record::Record;
@@ -81,17 +82,6 @@ const MAX_WRITE_COST: u32 = RETRY_MEMORY_BYTES / 1000;
 
 /// A fencing token that no lock reaches, because tokens stay below 2^53.
 const ABOVE_ALL_TOKENS: FencingToken = FencingToken::new((1 << 53) - 1);
-
-/// The policy for a retry of interrupted work.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reruns {
-    /// The retry is rejected, so it never replaces the stored [`Attempt`].
-    Refused,
-    /// The retry may run, and then replaces the stored [`Attempt`] with its own.
-    Allowed,
-    /// No [`Attempt`] is ever stored, so the retry runs as if it were the first run.
-    Untracked,
-}
 
 /// Whether the entry is read before the [`Attempt`] is stored, or in the same call to the store.
 #[derive(Clone, Copy)]

@@ -531,16 +531,8 @@ impl SqlRecords {
     /// For the `redlock` CLI: like `unfinished`, but returns damaged records in the list instead of
     /// failing. They count toward `limit`.
     pub(crate) async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
-        let rows = self.run(row::unfinished(limit)?).await?.rows;
-        let mut listing = Listing::default();
-        for row in rows.into_iter().filter_map(|row| row.entry) {
-            match row {
-                Ok((id, Entry::Unfinished(attempt))) => listing.attempts.push((id, attempt)),
-                Ok((_, Entry::Finished(_))) => {}
-                Err(damaged) => listing.damaged.push(damaged),
-            }
-        }
-        Ok(listing)
+        let result = self.run(row::unfinished(limit)?).await?;
+        Ok(listing_of(result))
     }
 
     /// Runs a trivial statement, which starts the pooler probe, and waits for the probe. Returns
@@ -690,6 +682,18 @@ impl fmt::Display for MissingTable {
 }
 
 impl Error for MissingTable {}
+
+fn listing_of(result: StatementResult) -> Listing {
+    let mut listing = Listing::default();
+    for row in result.rows.into_iter().filter_map(|row| row.entry) {
+        match row {
+            Ok((id, Entry::Unfinished(attempt))) => listing.attempts.push((id, attempt)),
+            Ok((_, Entry::Finished(_))) => {}
+            Err(damaged) => listing.damaged.push(damaged),
+        }
+    }
+    listing
+}
 
 pub(crate) fn write_result(rows: u64) -> WriteResult {
     match rows {
