@@ -248,8 +248,10 @@ async fn a_server_gets_no_second_address_while_another_lane_is_connected_to_it()
 async fn a_late_connection_gives_its_server_no_second_vote() {
     let network = Network::start().await;
     let redlock = connected(network.config().server_deadline(Duration::from_secs(1))).await;
+    // With renewal, the watchdog thread could connect before the move. Its idle connection would
+    // never be late, and would keep the first server from the second address.
     let guard = eventually(HANG, "a lock on the first server", async || {
-        let guard = redlock.try_lock("order").await.ok()?;
+        let guard = redlock.try_lock("order").renew(false).await.ok()?;
         is_held(&report_of(&redlock, 0).await).then_some(guard)
     })
     .await;
