@@ -454,8 +454,7 @@ async fn a_comma_is_a_decimal_point_and_an_invalid_amount_blocks_only_what_uses_
         assert_eq!(evaluate(&browser, "$('payments').children.length").await, 0, "{invalid}");
     }
 
-    press(&browser, "The same without the quarantine").await;
-    see(&browser, "losses", "A gets the lock").await;
+    press_until(&browser, "The same without the quarantine", "losses", "A gets the lock").await;
 
     for (amount, charged) in [("1,99", "€1.99"), ("2.5", "€2.50"), (" 3 ", "€3.00")] {
         enter_amount(&browser, amount).await;

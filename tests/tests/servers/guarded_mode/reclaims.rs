@@ -28,9 +28,10 @@ fn key(number: usize) -> String {
     if number == ODD { "odd".to_owned() } else { format!("app:{number}") }
 }
 
-/// Takes the locks, which only the test extends.
+/// Takes the locks, which only the test extends. The test tries each extension once, so a slow
+/// server must not miss a deadline.
 async fn hold(settings: ConfigBuilder) -> (Redlock, Vec<Guard>) {
-    hold_renewed(settings, false).await
+    hold_renewed(settings.server_deadline(HANG), false).await
 }
 
 async fn hold_renewed(settings: ConfigBuilder, renews: bool) -> (Redlock, Vec<Guard>) {
