@@ -130,7 +130,8 @@ enum Stall {
 /// A connection, and the callers that wait for its replies.
 struct Pipeline {
     id: PipelineId,
-    connection: PrimaryConnection,
+    /// Boxed, because it is large, and each poll moves the pipeline out of the driver and back.
+    connection: Box<PrimaryConnection>,
     awaited: VecDeque<ReplySender>,
     /// The moment from which [`MAX_SILENCE`] counts: the last reply, or the call that ended an idle
     /// period, whichever is later.
@@ -311,7 +312,7 @@ impl Driver {
                 let awaited = VecDeque::new();
                 let pipeline = Pipeline {
                     id: PipelineId(PIPELINES.fetch_add(1, Ordering::Relaxed)),
-                    connection,
+                    connection: Box::new(connection),
                     awaited,
                     heard_at: now,
                     opened_at: now,
