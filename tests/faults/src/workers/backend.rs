@@ -204,11 +204,17 @@ impl Backend {
         self.connection().rpush(fate.key(), invoice).await.map(drop)
     }
 
-    /// Returns the receipt, or `None` if the provider has refused a late charge.
-    pub(super) async fn charge(&self, invoice: &str, reference: &str) -> RedisResult<Option<u64>> {
+    /// Returns the receipt, or `None` if the charge has reached the provider after `deadline`, a Unix
+    /// time in milliseconds.
+    pub(super) async fn charge(
+        &self,
+        invoice: &str,
+        reference: &str,
+        deadline: u64,
+    ) -> RedisResult<Option<u64>> {
         let script = Script::new(CHARGE);
         let mut call = script.arg(invoice);
-        call.arg(reference).arg(millis_in(LAG)).invoke_async(&mut self.connection()).await
+        call.arg(reference).arg(deadline).invoke_async(&mut self.connection()).await
     }
 
     /// Returns the receipt of a charge with this reference, if the search shows one yet.
@@ -225,6 +231,6 @@ pub(super) fn invoice_of(message: &str) -> &str {
 }
 
 /// Returns the Unix time in milliseconds at which `time` will have passed.
-fn millis_in(time: Duration) -> u64 {
+pub(super) fn millis_in(time: Duration) -> u64 {
     (SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970") + time).as_millis() as u64
 }

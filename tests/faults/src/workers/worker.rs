@@ -1,9 +1,11 @@
 //! The worker under test. Its runs fail, hang, panic and are dropped, before and after the charge.
 
 use std::collections::HashSet;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::panic::resume_unwind;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,7 +18,7 @@ use tower_redlock::__private::id_of_call;
 use tower_redlock::once::{Context, ErrorKind, Failure, Once, not_done};
 use tower_redlock::records::{Entry, Persistence, RecordStore, RedisRecords};
 
-use super::backend::{Backend, Fate, LAG, invoice_of};
+use super::backend::{Backend, Fate, LAG, invoice_of, millis_in};
 use crate::Switch;
 use crate::processes::{Job, READY};
 use crate::report::Tally;
@@ -109,10 +111,11 @@ impl Worker {
             if is_impatient { STEP.mul_f64(4.0 * fastrand::f64()) } else { Duration::MAX };
         let cents = 100 * invoice.parse::<u64>().expect("the number of an invoice");
         let mut work_returned = None;
+        let deadline = AtomicU64::new(0);
         let call = self.invoices.run(invoice, (cents, "EUR"), async |cx| {
             let key = String::from_utf8_lossy(cx.lease().key().as_bytes()).into_owned();
             let is_first = self.kept.lock().insert(key.clone());
-            let result = self.charge(invoice, &cx).await;
+            let result = self.charge(invoice, &cx, &deadline).await;
             let releases_key = result.is_ok() || self.ttl <= LAG;
             if is_first && releases_key {
                 self.kept.lock().remove(&key);
@@ -120,7 +123,7 @@ impl Worker {
             work_returned = Some(Instant::now());
             result
         });
-        let receipt = match timeout(patience, call).await {
+        let receipt = match timeout(patience, with_charge_deadline(&deadline, call)).await {
             Err(_) => return "dropped".into(),
             Ok(Ok(receipt)) => receipt,
             // No charge has the receipt 0, so the check reports such a message.
@@ -155,7 +158,12 @@ impl Worker {
         if is_same || !self.looks_up { Fate::Stored } else { Fate::NotStored }
     }
 
-    async fn charge(&self, invoice: &str, cx: &Context) -> Result<u64, Failure> {
+    async fn charge(
+        &self,
+        invoice: &str,
+        cx: &Context,
+        deadline: &AtomicU64,
+    ) -> Result<u64, Failure> {
         let dice = fastrand::u8(..100);
         if dice < 3 {
             return Err(not_done("the first step has failed"));
@@ -171,7 +179,8 @@ impl Worker {
             6..8 => sleep(2 * self.ttl).await,
             _ => sleep(STEP).await,
         }
-        let receipt = self.backend.charge(invoice, cx.reference()).await?;
+        let deadline = deadline.load(Ordering::Relaxed);
+        let receipt = self.backend.charge(invoice, cx.reference(), deadline).await?;
         match dice {
             7..11 => return Err("the answer of the provider was lost".into()),
             11 => pending().await,
@@ -180,4 +189,16 @@ impl Worker {
         }
         Ok(receipt.ok_or("the provider has refused a late charge")?)
     }
+}
+
+/// Runs `call`, and sets the `deadline` of its charge before each poll, and so before the library
+/// checks the lock. If the work set the deadline, a worker that is suspended after that check would
+/// later send a charge that a rerun can't find yet, through no fault of the library.
+async fn with_charge_deadline<F: Future>(deadline: &AtomicU64, call: F) -> F::Output {
+    let mut call = pin!(call);
+    poll_fn(|cx| {
+        deadline.store(millis_in(LAG), Ordering::Relaxed);
+        call.as_mut().poll(cx)
+    })
+    .await
 }
