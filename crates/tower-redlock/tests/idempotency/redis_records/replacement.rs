@@ -207,10 +207,11 @@ async fn a_connection_that_was_silent_gets_no_call_while_its_address_leads_to_no
         begin(&records, 1, attempt(1, u64::MAX)).await;
         let id = id(1);
 
+        // On a slow machine, the connection could otherwise be replaced because of its age.
+        address.refuse().await;
         address.hold_open_connections();
         let stall = async {
             eventually(HANG, "a call to hang", async || address.held_requests() > 0).await;
-            address.refuse().await;
             // The store's task also looks at the connection once a second. These two steps put
             // such a look just before the end of the four seconds.
             skip(Duration::from_millis(3_700)).await;
