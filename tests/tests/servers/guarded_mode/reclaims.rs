@@ -16,7 +16,7 @@ use redlock_tests::{
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::coop::unconstrained;
 
-use super::{SERVER_DEADLINE, quarantined, settings};
+use super::{quarantined, settings};
 
 /// Two full calls and a part of a third.
 const LOCKS: usize = 150;
@@ -28,8 +28,8 @@ fn key(number: usize) -> String {
     if number == ODD { "odd".to_owned() } else { format!("app:{number}") }
 }
 
-/// Takes the locks, which only the test extends. The test tries each extension once, so a slow
-/// server must not miss a deadline.
+/// Takes the locks, which only the test extends. Each extension is tried only once, so the deadline
+/// is long enough for any stall.
 async fn hold(settings: ConfigBuilder) -> (Redlock, Vec<Guard>) {
     hold_renewed(settings.server_deadline(HANG), false).await
 }
@@ -188,8 +188,7 @@ async fn reclaims_share_the_script_in_a_cluster() {
     let cluster = RedisCluster::start().await;
     let owner = &cluster[cluster.owner(PREFIX).await];
     let settings = Config::servers([cluster.url()]).key_prefix(PREFIX).ttl(LONG_TTL);
-    let (redlock, mut guards) =
-        hold(settings.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE)).await;
+    let (redlock, mut guards) = hold(settings.max_ttl(LONG_TTL)).await;
     guards.push(redlock.lock("has an alias").renew(false).await.unwrap());
     flush(owner, &redlock).await;
 

@@ -57,7 +57,7 @@ impl Responsiveness {
         }
     }
 
-    pub(super) fn is_only_server(&self) -> bool {
+    pub(super) fn is_alone_in_group(&self) -> bool {
         self.group.len() == 1
     }
 

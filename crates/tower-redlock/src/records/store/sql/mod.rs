@@ -683,6 +683,8 @@ impl fmt::Display for MissingTable {
 
 impl Error for MissingTable {}
 
+/// This is a build boundary (see ARCHITECTURE.md): inside its `async` caller, this code would be
+/// compiled in the application's crate.
 fn listing_of(result: StatementResult) -> Listing {
     let mut listing = Listing::default();
     for row in result.rows.into_iter().filter_map(|row| row.entry) {
